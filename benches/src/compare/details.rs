@@ -27,6 +27,7 @@ pub(super) fn header() -> String {
         Right("MB/s"),
         Right("of the disk's limit"),
         Right("server CPU (us per request)"),
+        Right("with client"),
         Right("written"),
         Right("drain (s)"),
         Right("idle work (s)"),
@@ -54,6 +55,7 @@ pub(super) fn line(title: &str, store: &str, turns: &[Turn], limit: f64) -> Stri
         shown(median(turns.iter().map(|turn| turn.charged().mbps))),
         shown(median(turns.iter().map(|turn| turn.charged().iops / limit))),
         shown(median(turns.iter().map(|turn| turn.charged().cpu_servers * 1e3))),
+        shown(median(turns.iter().map(|turn| turn.charged().cpu() * 1e3))),
         lowest(|it| Some(it.multiple)),
         middle(|it| it.drain.seconds),
         middle(|it| it.idle.seconds),
@@ -85,6 +87,7 @@ mod tests {
             iops: 5.0,
             mbps: 2.0,
             cpu_servers: 0.008,
+            cpu_fio: 0.001,
             requests: 10.0,
             latency_max_us: 7e3,
             ..Job::default()
@@ -100,7 +103,7 @@ mod tests {
         assert_eq!(
             line("job", "Ceph", &[turn(Some(full)), turn(Some(cut))], 20.0),
             format!(
-                "| job | Ceph, {CUT_SHORT} | 2.00 | 0.25 | 8.00 | 1.50 | 0.00 | 0.00 | 0.50 | | 7.00 | 4.00 |"
+                "| job | Ceph, {CUT_SHORT} | 2.00 | 0.25 | 8.00 | 9.00 | 1.50 | 0.00 | 0.00 | 0.50 | | 7.00 | 4.00 |"
             )
         );
         assert_eq!(marked("job", &[turn(Some(full))]), "job");
@@ -110,7 +113,7 @@ mod tests {
     fn read_job_has_no_write_figures() {
         assert_eq!(
             line("job", "Ceph", &[turn(None)], 20.0),
-            "| job | Ceph | 2.00 | 0.25 | 8.00 | | | | | | 7.00 | 4.00 |"
+            "| job | Ceph | 2.00 | 0.25 | 8.00 | 9.00 | | | | | | 7.00 | 4.00 |"
         );
     }
 }

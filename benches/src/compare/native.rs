@@ -12,7 +12,7 @@ use crate::{
     frontend::Frontend,
     generator::{Mix, saturate_up_to},
     library::{MIXES, Place},
-    machine::memory_mib,
+    machine::{memory_mib, own_cpu_seconds},
 };
 
 pub(super) enum Client {
@@ -52,6 +52,8 @@ pub(super) fn measure(
     let mix = mix.with_context(|| format!("the library has no job {job}"))?;
     let most = bytes.map_or(u64::MAX, |bytes| bytes.div_ceil(mix.block_bytes.into()));
     let time = Duration::from_secs(seconds);
+    // The client and the load generator run in this process.
+    let cpu_before = own_cpu_seconds();
     let (latency_us, used) = match client {
         Client::Library(place) => through_library(place, mix, time, most)?,
         Client::Gateway(frontend) => {
@@ -59,6 +61,7 @@ pub(super) fn measure(
             (frontend.saturate(mix, device.bytes, time, most)?, meter.lap()?)
         }
     };
+    let client_cpu_seconds = own_cpu_seconds() - cpu_before;
     let requests = latency_us.len() as f64;
     let iops = requests / used.seconds;
     let writes = requests * (1.0 - mix.read_ratio);
@@ -74,6 +77,7 @@ pub(super) fn measure(
         latency_max_us: latency_us.max() as f64,
         latency_us: vec![quantiles; sides],
         cpu_servers: 1e3 * used.cpu_seconds / requests.max(1.0),
+        cpu_fio: 1e3 * client_cpu_seconds / requests.max(1.0),
         memory_mib: memory_mib(&device.servers)?,
         disk_kib_per_write: (writes > 0.0).then(|| used.written_bytes / 1024.0 / writes),
         ..Job::default()

@@ -71,6 +71,7 @@ pub(super) struct Pair {
     range: (f64, f64),
     /// For a mixed job, that of reads or writes, whichever is worse.
     p99_us: Option<Ratio>,
+    /// Includes the load generator, because other stores run their client inside fio.
     cpu_us: Option<Ratio>,
     disk_kib: Option<Ratio>,
     memory_mib: Option<Ratio>,
@@ -90,7 +91,7 @@ impl Pair {
             iops: Ratio::of(ours, theirs, |job| Some(job.iops)),
             range: (rounds().fold(f64::INFINITY, f64::min), rounds().fold(0.0, f64::max)),
             p99_us: (0..2).filter_map(p99).max_by(|a, b| a.value().total_cmp(&b.value())),
-            cpu_us: Ratio::of(ours, theirs, |job| Some(job.cpu_servers * 1e3)),
+            cpu_us: Ratio::of(ours, theirs, |job| Some(job.cpu() * 1e3)),
             disk_kib: Ratio::of(ours, theirs, |job| job.disk_kib_per_write),
             memory_mib: Ratio::of(ours, theirs, |job| Some(job.memory_mib)),
         }
@@ -145,7 +146,7 @@ impl Comparison {
             Right("throughput (IOPS)"),
             Right("range"),
             Right("p99 (us)"),
-            Right("server CPU (us per request)"),
+            Right("CPU with client (us per request)"),
             Right("disk (KiB per write)"),
             Right("server memory (MiB)"),
         ]);
@@ -239,6 +240,15 @@ mod tests {
         assert!(missed(run(910.0, &[109.0], 1.09, Some(10.9))).is_empty());
         assert_eq!(missed(run(890.0, &[50.0], 0.5, Some(5.0))), ["throughput"]);
         assert_eq!(missed(run(2e3, &[111.0], 1.11, Some(11.1))), ["p99", "CPU", "disk"]);
+    }
+
+    #[test]
+    fn cpu_time_includes_the_client() {
+        let ours = run(10.0, &[5.0], 0.2, None);
+        let mut theirs = run(10.0, &[5.0], 0.1, None);
+        theirs.job.cpu_fio = 0.3;
+        let text = table(&[ours], &[theirs], Goals::default()).to_string();
+        assert!(text.contains("| 0.50 (200 / 400) |"), "{text}");
     }
 
     #[test]
