@@ -104,6 +104,11 @@ impl Probe {
 }
 
 impl Probe {
+    /// CPU seconds of the child processes that have exited since this snapshot.
+    pub(crate) fn exited_children_cpu_seconds(&self) -> anyhow::Result<f64> {
+        Ok(Self::now(&[])?.ended - self.ended)
+    }
+
     /// CPU seconds of this process and its children. An exited child's time moves from `servers` to `ended`.
     fn known(&self) -> f64 {
         self.own + self.ended + self.servers.values().sum::<f64>()

@@ -30,6 +30,29 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     percentile(&mut values, 50.0, Rank::Interpolated).unwrap_or(0.0)
 }
 
+/// The median, followed by the range if there are several values: `182 (170 to 190)`. Empty without values.
+pub(crate) fn median_with_range(values: impl IntoIterator<Item = f64>) -> String {
+    let mut values: Vec<_> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    let middle = shown(median(values.iter().copied()));
+    match values[..] {
+        [] => String::new(),
+        [_] => middle,
+        [lowest, .., highest] => format!("{middle} ({} to {})", shown(lowest), shown(highest)),
+    }
+}
+
+/// The median and range of the ratios within each round, in which the machine's drift cancels out.
+pub(crate) fn ratio_with_range<T>(
+    rounds: &[T],
+    reference: &[T],
+    figure: impl Fn(&T) -> Option<f64>,
+) -> String {
+    let pairs = rounds.iter().zip(reference);
+    let ratios = pairs.filter_map(|(round, reference)| Some(figure(round)? / figure(reference)?));
+    median_with_range(ratios.filter(|ratio| ratio.is_finite()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::cmp::Ordering;
@@ -50,6 +73,20 @@ mod tests {
         for (value, text) in cases {
             assert_eq!(shown(value), text);
         }
+    }
+
+    #[test]
+    fn range_needs_several_values() {
+        assert_eq!(median_with_range([]), "");
+        assert_eq!(median_with_range([182.0]), "182");
+        assert_eq!(median_with_range([190.0, 170.0, 182.0]), "182 (170 to 190)");
+    }
+
+    #[test]
+    fn ratios_pair_rounds_and_skip_those_without_a_reference() {
+        let rounds = [Some(1.0), Some(7.0), Some(30.0), Some(7.0), Some(7.0)];
+        let reference = [Some(2.0), None, Some(20.0), Some(0.0)];
+        assert_eq!(ratio_with_range(&rounds, &reference, |value| *value), "1.00 (0.50 to 1.50)");
     }
 
     #[test]

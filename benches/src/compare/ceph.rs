@@ -142,6 +142,10 @@ impl Ceph {
         self.sizes.buffer_bytes
     }
 
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.daemons.iter().map(Child::pid).collect()
+    }
+
     pub(super) fn device(&self) -> Device {
         self.image(IMAGE, self.sizes.image_bytes)
     }
@@ -156,7 +160,7 @@ impl Ceph {
                 .collect(),
             variables: self.variables(),
             bytes,
-            servers: self.daemons.iter().map(Child::pid).collect(),
+            servers: self.pids(),
             scratch: self.directory.path().to_path_buf(),
         }
     }

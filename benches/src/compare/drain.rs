@@ -19,7 +19,7 @@ const LIMIT_SECONDS: f64 = 300.0;
 
 /// When to stop waiting.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Until {
+pub(crate) struct Until {
     /// The shortest wait.
     least_seconds: f64,
     /// How long the store must have been quiet.
@@ -28,24 +28,31 @@ pub(super) struct Until {
 
 impl Until {
     /// The work that continues straight after a job is done.
-    pub(super) const DRAINED: Self = Self { least_seconds: 0.0, quiet_seconds: 0.4 };
+    pub(crate) const DRAINED: Self = Self { least_seconds: 0.0, quiet_seconds: 0.4 };
+    /// The space of a deleted snapshot or volume is reclaimed. Servers learn of a deletion only after a delay.
+    pub(crate) const RECLAIMED: Self = Self { least_seconds: 3.0, quiet_seconds: 1.5 };
     /// The work that waits for an idle store is done too. Tidewater starts compacting after 5 s without client
     /// I/O, and `BlueStore` submits its last deferred writes after 3 s.
-    pub(super) const IDLE: Self = Self { least_seconds: 7.0, quiet_seconds: 1.5 };
+    pub(crate) const IDLE: Self = Self { least_seconds: 7.0, quiet_seconds: 1.5 };
 }
 
 /// The work of one store while the benchmark waited for it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Drain {
+pub(crate) struct Drain {
     /// The sum of the windows in which the store worked.
-    pub(super) work: Usage,
+    pub(crate) work: Usage,
     /// Whether the store was still working at the time limit.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
     waited_seconds: f64,
     quiet_seconds: f64,
 }
 
 impl Drain {
+    /// The time until the store last worked. Includes pauses in the work, but not the final quiet period.
+    pub(crate) fn seconds_until_idle(&self) -> f64 {
+        self.waited_seconds - self.quiet_seconds
+    }
+
     /// Adds a window, and returns whether the wait is over.
     fn add(&mut self, window: Usage, until: Until) -> bool {
         self.waited_seconds += window.seconds;
@@ -65,7 +72,7 @@ impl Drain {
 }
 
 /// Waits for the stores behind `meters`, all at once, and returns the work of each since its meter's last lap.
-pub(super) fn wait(meters: &mut [Meter], until: Until) -> anyhow::Result<Vec<Drain>> {
+pub(crate) fn wait(meters: &mut [Meter], until: Until) -> anyhow::Result<Vec<Drain>> {
     let mut drains = vec![Drain::default(); meters.len()];
     let mut done = vec![false; meters.len()];
     while done.contains(&false) {
@@ -103,6 +110,16 @@ mod tests {
     #[test]
     fn store_that_never_goes_quiet_is_reported() {
         assert_eq!(drained(std::iter::repeat(10), Until::IDLE), (300, 3_000, true));
+    }
+
+    #[test]
+    fn time_until_idle_includes_pauses_but_not_the_final_quiet_period() {
+        let mut drain = Drain::default();
+        let is_over = [0.0, 0.0, 9e6, 0.0, 9e6, 0.0, 0.0].into_iter().any(|written_bytes| {
+            drain.add(Usage { seconds: 1.0, written_bytes, ..Usage::default() }, Until::RECLAIMED)
+        });
+        assert!(is_over);
+        assert_eq!(drain.seconds_until_idle() as u64, 5);
     }
 
     #[test]

@@ -20,7 +20,7 @@ mod child;
 mod contender;
 mod details;
 mod disk;
-mod drain;
+pub(crate) mod drain;
 mod native;
 mod peer;
 mod rows;
@@ -29,7 +29,7 @@ mod stores;
 mod table;
 mod trickle;
 mod turn;
-mod usage;
+pub(crate) mod usage;
 
 use std::{
     path::{Path, PathBuf},

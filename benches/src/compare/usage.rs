@@ -8,18 +8,18 @@ use crate::machine::Probe;
 
 /// Resources used during an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Usage {
-    pub(super) seconds: f64,
-    pub(super) cpu_seconds: f64,
+pub(crate) struct Usage {
+    pub(crate) seconds: f64,
+    pub(crate) cpu_seconds: f64,
     /// Voluntary and involuntary context switches.
-    pub(super) switches: f64,
+    pub(crate) switches: f64,
     /// Bytes that the processes sent to the disk or left dirty in the page cache.
-    pub(super) written_bytes: f64,
+    pub(crate) written_bytes: f64,
 }
 
 impl Usage {
     /// The part `share` of each figure.
-    pub(super) fn part(self, share: f64) -> Self {
+    pub(crate) fn part(self, share: f64) -> Self {
         Self {
             seconds: self.seconds * share,
             cpu_seconds: self.cpu_seconds * share,
@@ -39,7 +39,7 @@ impl AddAssign for Usage {
 }
 
 /// The counters of some processes at the start of an interval.
-pub(super) struct Meter {
+pub(crate) struct Meter {
     pids: Vec<u32>,
     cpu: Probe,
     /// By thread id. The kernel keeps no total per process.
@@ -48,7 +48,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn start(pids: &[u32]) -> anyhow::Result<Self> {
+    pub(crate) fn start(pids: &[u32]) -> anyhow::Result<Self> {
         let mut switches = BTreeMap::new();
         let mut written_bytes = 0;
         for pid in pids {
@@ -67,7 +67,7 @@ impl Meter {
     }
 
     /// Ends the interval and starts the next. The switches of threads that exited during the interval are lost.
-    pub(super) fn lap(&mut self) -> anyhow::Result<Usage> {
+    pub(crate) fn lap(&mut self) -> anyhow::Result<Usage> {
         let next = Self::start(&self.pids)?;
         let used = self.cpu.used()?;
         let before = |thread| self.switches.get(thread).copied().unwrap_or(0);

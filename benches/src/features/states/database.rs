@@ -14,8 +14,13 @@ use tidewater_launcher::{Cluster, ScratchDir, isolate_mounts};
 use tidewater_proto::numeric::{Rank, percentile};
 
 use crate::{
+    compare::{
+        drain::{self, Until},
+        order, settle,
+        usage::Meter,
+    },
     features::tidewater,
-    number::median,
+    number::{median_with_range, ratio_with_range},
     table::{
         self,
         Column::{Left, Right},
@@ -40,17 +45,32 @@ pub(super) fn is_possible() -> bool {
     rustix::process::geteuid().is_root() && programs().is_some()
 }
 
+/// The result of one run of pgbench.
+struct Sample {
+    transactions_per_second: f64,
+    p99_ms: f64,
+    /// The data that the snapshots hold on each replica.
+    snapshot_mib: f64,
+}
+
 struct Database<'a> {
     cluster: &'a Cluster,
     programs: PathBuf,
     /// Holds the socket, the logs and the mount point.
     home: &'a Path,
+    /// Longest wait for an idle machine before each run.
+    settle_max: Duration,
 }
 
-pub(super) fn run(cluster: &Cluster, seconds: u64, rounds: u64) -> anyhow::Result<()> {
+pub(super) fn run(
+    cluster: &Cluster,
+    seconds: u64,
+    rounds: u64,
+    settle_max: Duration,
+) -> anyhow::Result<()> {
     let programs = programs().context("PostgreSQL is not installed")?;
     let scratch = ScratchDir::create(Some(Path::new("/tmp")))?;
-    let database = Database { cluster, programs, home: scratch.path() };
+    let database = Database { cluster, programs, home: scratch.path(), settle_max };
     isolate_mounts(cluster.directory()).context("mounting needs root")?;
     let point = database.home.join("mnt").display().to_string();
     tidewater(cluster, &["volume", "create", "db", "--size", "8GiB"])?;
@@ -80,38 +100,46 @@ impl Database<'_> {
         self.call("pg_ctl", &["start", "--log", "postgres.log", "--options", &options])?;
         self.call("pgbench", &["--initialize", "--quiet", "--scale", SCALE])?;
         let mut samples = STATES.map(|_| Vec::new());
-        for _ in 0..rounds {
-            for (&(_, snapshots), samples) in STATES.iter().zip(&mut samples) {
-                samples.push(self.run_once(seconds, snapshots)?);
-            }
+        for index in order(STATES.len(), rounds as usize) {
+            let snapshots = STATES[index].1;
+            samples[index].push(self.run_once(seconds, snapshots)?);
         }
         let names = ["transactions/s", "of plain", "p99 ms", "of plain", "MiB in snapshots"];
         let columns: Vec<_> = [Left("pgbench")].into_iter().chain(names.map(Right)).collect();
         println!("\n{}", table::header(&columns));
-        let medians =
-            samples.map(|runs| [0, 1, 2].map(|at| median(runs.iter().map(|run| run[at]))));
-        for ((state, _), [rate, p99_ms, held]) in STATES.into_iter().zip(medians) {
+        let plain = &samples[0];
+        for ((state, _), runs) in STATES.into_iter().zip(&samples) {
             print_row![
                 state,
-                format!("{rate:.0}"),
-                format!("{:.2}", rate / medians[0][0]),
-                format!("{p99_ms:.1}"),
-                format!("{:.2}", p99_ms / medians[0][1]),
-                format!("{held:.0}")
+                median_with_range(runs.iter().map(|run| run.transactions_per_second)),
+                ratio_with_range(runs, plain, |run| Some(run.transactions_per_second)),
+                median_with_range(runs.iter().map(|run| run.p99_ms)),
+                ratio_with_range(runs, plain, |run| Some(run.p99_ms)),
+                median_with_range(runs.iter().map(|run| run.snapshot_mib))
             ];
         }
         Ok(())
     }
 
-    /// Returns the transactions per second, their p99 in ms, and the MiB that the snapshots hold on each replica.
-    fn run_once(&self, seconds: u64, snapshots: u64) -> anyhow::Result<[f64; 3]> {
+    /// Keeps a run from paying for the previous run's writes, or for the deletion of its snapshots.
+    fn await_idle(&self) -> anyhow::Result<()> {
+        self.call("psql", &["--command", "checkpoint"])?;
+        self.cluster.destage()?;
+        let meter = Meter::start(&self.cluster.pids())?;
+        if drain::wait(&mut [meter], Until::IDLE)?[0].is_unfinished {
+            eprintln!("warning: the cluster is still busy, which may slow the next run of pgbench");
+        }
+        settle(self.settle_max)
+    }
+
+    fn run_once(&self, seconds: u64, snapshots: u64) -> anyhow::Result<Sample> {
         let snapshot = |verb: &str, number: u64, flags: &[&str]| {
             tidewater(
                 self.cluster,
                 &[&["snapshot", verb, &format!("db@s{number}")], flags].concat(),
             )
         };
-        self.call("psql", &["--command", "checkpoint"])?;
+        self.await_idle()?;
         let time = seconds.to_string();
         thread::scope(|scope| {
             let load =
@@ -138,10 +166,10 @@ impl Database<'_> {
             }
         }
         let p99 = percentile(&mut micros, 99.0, Rank::Exceeding).context("no transaction ran")?;
-        Ok([
-            micros.len() as f64 / seconds as f64,
-            p99 as f64 / 1e3,
-            held.unwrap_or(0.0) / f64::from(1 << 20),
-        ])
+        Ok(Sample {
+            transactions_per_second: micros.len() as f64 / seconds as f64,
+            p99_ms: p99 as f64 / 1e3,
+            snapshot_mib: held.unwrap_or(0.0) / f64::from(1 << 20),
+        })
     }
 }

@@ -7,16 +7,46 @@ use tidewater_launcher::{Cluster, ExportSpec};
 
 use crate::{compare::Ceph, features::tidewater, fio::Device, health::check_redundancy};
 
+pub(super) const TIDEWATER: &str = "Tidewater";
+
 pub(super) enum Store<'a> {
     Tidewater(Box<Cluster>),
     Ceph(Box<Ceph>),
-    Peer { program: &'a Path, scratch: &'a Path },
+    Peer { program: &'a Path, scratch: &'a Path, pids: Vec<u32> },
 }
 
-impl Store<'_> {
+impl<'a> Store<'a> {
+    pub(super) fn peer(program: &'a Path, scratch: &'a Path) -> Self {
+        // The verb is optional, and a program may answer an unknown verb in any way.
+        let pids = call(program, &["pids"]).ok().and_then(|output| parse_pids(&output));
+        if pids.is_none() {
+            eprintln!(
+                "warning: --peer printed no process ids for `pids`, so its costs are omitted"
+            );
+        }
+        Self::Peer { program, scratch, pids: pids.unwrap_or_default() }
+    }
+
+    /// The servers' process ids. Empty for a peer that does not report them.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match self {
+            Self::Tidewater(cluster) => cluster.pids(),
+            Self::Ceph(ceph) => ceph.pids(),
+            Self::Peer { pids, .. } => pids.clone(),
+        }
+    }
+
+    /// Applies the changes that Tidewater would otherwise keep in its journal until later writes displace them.
+    pub(super) fn destage(&self) -> anyhow::Result<()> {
+        if let Self::Tidewater(cluster) = self {
+            cluster.destage()?;
+        }
+        Ok(())
+    }
+
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Self::Tidewater(_) => "Tidewater",
+            Self::Tidewater(_) => TIDEWATER,
             Self::Ceph(_) => "Ceph",
             Self::Peer { .. } => "peer",
         }
@@ -78,14 +108,13 @@ impl Store<'_> {
                 let result = work(&Device { servers, ..device(engine, cluster.directory()) });
                 check_redundancy(cluster)?;
                 cluster.stop(gateway)?;
-                // The next run must not pay for this one's writes.
-                cluster.destage()?;
                 result
             }
             Self::Ceph(ceph) => work(&ceph.image(volume, bytes)),
-            Self::Peer { program, scratch } => {
+            Self::Peer { program, scratch, pids } => {
                 let options = call(program, &["fio", volume])?;
-                work(&device(options.split_whitespace().map(str::to_owned).collect(), scratch))
+                let engine = options.split_whitespace().map(str::to_owned).collect();
+                work(&Device { servers: pids.clone(), ..device(engine, scratch) })
             }
         }
     }
@@ -95,4 +124,22 @@ fn call(program: &Path, words: &[&str]) -> anyhow::Result<String> {
     let ran = Command::new(program).args(words).output().context("cannot run --peer")?;
     ensure!(ran.status.success(), "--peer {words:?}: {}", String::from_utf8_lossy(&ran.stderr));
     Ok(String::from_utf8(ran.stdout)?)
+}
+
+fn parse_pids(output: &str) -> Option<Vec<u32>> {
+    let words = output.split_whitespace();
+    let pids: Vec<_> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    (!pids.is_empty()).then_some(pids)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_list_of_numbers_counts_as_process_ids() {
+        assert_eq!(parse_pids("7 8\n9\n"), Some(vec![7, 8, 9]));
+        assert_eq!(parse_pids("\n"), None);
+        assert_eq!(parse_pids("expected 2 arguments"), None);
+    }
 }
