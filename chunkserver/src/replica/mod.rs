@@ -38,7 +38,7 @@ mod tests;
 use std::collections::{BTreeSet, VecDeque};
 
 use tidewater_proto::{
-    entry::Entry,
+    entry::{Change, Entry},
     erasure::BaseState,
     ids::{
         BaseId, CopyId, Epoch, Position, ReplicaId, Revision, RunId, SegmentId, Sequence, Token,
@@ -197,6 +197,8 @@ pub struct Replica<P> {
     persists: u64,
     pending: VecDeque<(u64, Pending)>,
     lease_numbers: u64,
+    /// The last committed entry that may have freed a chunk. After a restart, that includes the checkpoint.
+    freed: Sequence,
 }
 
 /// The fields of a segment record that the protocol uses. A separate type keeps the replica state small and
@@ -298,6 +300,7 @@ impl<P: Clone> Replica<P> {
             persists: 0,
             pending: VecDeque::new(),
             lease_numbers: 0,
+            freed: found.base.sequence,
         };
         let mut out = Vec::new();
         // Salvaged entries count as durable only once they have been written again.
@@ -652,6 +655,11 @@ impl<P: Clone> Replica<P> {
             let entry = self.log.get(self.commit).cloned();
             let entry = entry.expect("INV-LOG: the log holds every uncommitted entry");
             self.applied.take(&entry);
+            if let Change::Zero { extent, .. } | Change::Code { extent, .. } = entry.change
+                && !extent.whole_chunks().is_empty()
+            {
+                self.freed = self.commit;
+            }
             self.settle_waiters(entry.position.sequence, out);
             out.push(Effect::Apply(entry));
         }

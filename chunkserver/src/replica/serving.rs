@@ -459,7 +459,11 @@ impl<P: Clone> Replica<P> {
         let joins = matches!(peer.part, Part::Probed);
         if joins {
             if self.log.position(received.min(last)).is_none() {
-                // The learner needs a transfer but has no space for one. It is probed again later.
+                // The learner needs a transfer but has no space for one, so it is probed again later. But it may be full of
+                // chunks that have since been freed, and only the start of a transfer makes it drop them.
+                if peer.room.is_low() && received > Sequence(0) && received < self.freed {
+                    self.start_copy(now, from, (received, Vec::new()), out);
+                }
                 return;
             }
             // The learner's log matched the probe.

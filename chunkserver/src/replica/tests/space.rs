@@ -295,3 +295,28 @@ fn space_a_pair_waits_briefly_for_other_sets_to_make_room() {
     write(&mut world, 3, 1);
     assert_eq!([1, 2, 3].map(|id| world.answer(id)), [BUSY, REFUSED, BUSY]);
 }
+
+#[test]
+fn space_a_full_learner_gets_a_transfer_only_if_it_has_missed_a_discard() {
+    for discards in [false, true] {
+        let mut world = World::serving(&[A, B, C]);
+        write(&mut world, 1, 1);
+        world.run_for(timing().renew * 2);
+        announce(&mut world, C, Room::NONE);
+        world.commit(|r| {
+            r.epoch = r.epoch.next();
+            r.members.retain(|member| member.replica != C);
+        });
+        world.configure_all();
+        world.run_for(timing().lease * 2);
+        let extent = if discards { Extent::of_blocks(256..512) } else { first_block(1) };
+        world.request(A, 2, 2, Action::Zero { extent, discard: true });
+        world.settle();
+        assert!(is_done(&world, 2));
+        world.destage(A);
+        world.commit(|r| r.learners.push(Member { replica: C, server: ServerId(3), fresh: false }));
+        world.configure_all();
+        world.run_for(timing().lease * 2);
+        assert_eq!(world.node(C).shelf.holds(1), !discards);
+    }
+}

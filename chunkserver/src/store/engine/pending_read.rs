@@ -21,6 +21,7 @@ static ZEROES: [u8; BLOCK] = [0; BLOCK];
 
 /// A read in flight.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools)] // independent conditions
 pub(super) struct PendingRead {
     pub(super) replica: ReplicaId,
     pub(super) extent: Extent,

@@ -77,3 +77,30 @@ fn preserved_chunks_survive_catch_up_migration_tiering_and_erasure_coding() {
     overwrite(&cluster);
     verify_store(&mut cluster, daemons[1]);
 }
+
+#[test]
+fn a_full_server_that_missed_a_deletion_frees_the_snapshot_and_rejoins() {
+    let devices = vec![DeviceSpec { capacity_bytes: 64 << 20, ..DeviceSpec::default() }];
+    let spec = ClusterSpec { devices, shards: 1, segment_bytes: 32 << 20, ..spec(3) };
+    let mut cluster = Cluster::start(spec).unwrap();
+    let mut v = Writer::create(&cluster, "v", 32 * MIB, Durability::Sync);
+    let volume = ok(&cluster, "volume show v")["id"].as_u64().unwrap();
+    v.scribble(&cluster);
+    ok(&cluster, "snapshot create v@s");
+    // A destage round releases reserved slots, which makes room for a few more chunks.
+    for _ in 0..2 {
+        let error = (0..32).find_map(|chunk| v.try_write(&cluster, chunk * MIB, MIB).err());
+        assert_eq!(error.expect("two copies do not fit").kind, Kind::NoSpace);
+        cluster.destage().unwrap();
+    }
+    let absent = Daemon::Chunkserver(2);
+    cluster.kill(absent).unwrap();
+    ok(&cluster, "snapshot delete v@s --confirm v");
+    await_freed(&mut cluster, "v");
+    // The deletion leaves the primary's log.
+    cluster.destage().unwrap();
+    cluster.restart(absent).unwrap();
+    cluster.await_full_redundancy(volume, LIMIT).unwrap();
+    assert_contents(&cluster, "v", &v.close(&cluster));
+    verify_store(&mut cluster, absent);
+}
