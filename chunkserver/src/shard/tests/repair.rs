@@ -13,7 +13,8 @@ use tidewater_proto::{
 use super::net::{Net, extent, member};
 use crate::{
     replica::RequestId,
-    shard::{ShardCommand, verify::scrub::Scrub},
+    shard::{Purpose, ReadJob, ShardCommand, verify::scrub::Scrub},
+    store::ReadError,
 };
 
 const LARGE: u64 = 256 << 20;
@@ -245,15 +246,18 @@ fn a_repair_that_a_copy_and_an_overwrite_overtake_reports_no_loss() {
     let mut net = stored();
     let block = extent(0, BLOCK_BYTES);
     net.corrupt(ServerId(1), block);
-    let read = net.post(Action::Read { extent: block });
     let SegmentRecord { segment, epoch, token, primary, .. } = net.record;
     let action = Action::Copy { from: 0, to: 1_025 };
     let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
-    // The first replica that is asked cannot help, which gives the entries time to commit.
-    net.corrupt(ServerId(2), block);
     net.shard(1).events.pass(primary, RequestId(0), request);
     net.shard(1).drain();
     assert!(matches!(net.write(block, 8), Reply::Done(_)));
-    assert_eq!(net.answer(read), Reply::Refused(Refusal::Busy));
+    net.run_for(Duration::from_millis(300));
+    assert!(net.shard(1).store.contents.has_copy(primary, block));
+    // The read failed before those entries, but the other replicas answer with the new data.
+    net.shard(1).repair().start(ReadJob::new(primary, block, Purpose::Probe), ReadError::Corrupt);
+    net.settle();
+    assert!(!net.shard(1).repair.involves(primary));
+    assert_eq!(net.shard(1).local.counters.rotten_given_up.load(Relaxed), 0);
     assert_eq!(net.read(block), [8; BLOCK_BYTES as usize]);
 }
