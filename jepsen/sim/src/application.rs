@@ -84,6 +84,11 @@ impl World {
         if self.erasure.enabled {
             operation = self.let_chunks_cool(operation);
         }
+        let mut registers = operation.register..operation.register + operation.span;
+        if registers.any(|register| self.overwrites.erases(self.settings.layout.offset(register))) {
+            operation.op = Op::Read;
+            operation.value = Value::None;
+        }
         self.start_operation(client, process, operation);
     }
 
@@ -117,9 +122,7 @@ impl World {
             return self.draw_alone(client, process);
         }
         let layout = self.settings.layout;
-        // Overwrites of whole chunks would erase registers of the first and the last window.
-        let margin = u64::from(self.overwrites.enabled);
-        let window = self.random.within(margin..layout.registers() / layout.window() - margin);
+        let window = self.random.within(0..layout.registers() / layout.window());
         let first = self.random.within(0..layout.window());
         let span = 1 + self.random.within(0..layout.window() - first);
         let register = window * layout.window() + first;

@@ -21,7 +21,7 @@ use crate::{
 
 /// The process number under which clients run these requests.
 pub(crate) const OVERWRITER: usize = usize::MAX - 3;
-/// One chunk of each segment. They have no link of the chain, and only registers of the first and the last window.
+/// One chunk of each segment. They have no link of the chain, and their registers are only read.
 const CHUNKS: [u64; 2] = [1, 7];
 /// The offset, within a chunk, of the block that holds the value. The other blocks are zeroes, like unwritten registers.
 const VALUE_OFFSET: u64 = CHUNK_BYTES / 2;
@@ -54,6 +54,11 @@ pub(crate) struct Overwrites {
 }
 
 impl Overwrites {
+    /// Whether the overwrites would erase a register at this offset of the volume.
+    pub(crate) fn erases(&self, offset: u64) -> bool {
+        self.enabled && CHUNKS.contains(&(offset / CHUNK_BYTES))
+    }
+
     pub(crate) fn count_copy(&mut self, frame: &Frame) {
         if let Frame::Peer(wire) = frame
             && let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = &wire.message
