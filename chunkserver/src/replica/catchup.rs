@@ -10,7 +10,7 @@
 //! ahead of the image. The hold is short because the rate limiter is awaited before the read.
 //!
 //! A transfer carries no `Copy` entry, because the learner's image of its source may be absent or newer (INV-COPY).
-//! The primary sequences none while a transfer runs, and restarts the transfer when an earlier one commits.
+//! The primary sequences no `Copy` during a transfer. If an earlier `Copy` commits meanwhile, the transfer restarts.
 //!
 //! An interrupted transfer restarts while its reads and messages may still be in flight. All of these carry a
 //! [`CopyId`], and neither side accepts data from another transfer.

@@ -65,7 +65,7 @@ impl CutState {
     }
 
     pub(super) fn unprepared(&self, store: &TableStore) -> Option<Cut> {
-        // A segment that was placed during the preparation has a count of 0, and joins when writes are held.
+        // `cut.segments` is 0 if this segment was placed during the preparation. It then joins the cut at the hold.
         let cut = self.current.filter(|cut| cut.is_preparing() && cut.segments > 0)?;
         let table = store.table();
         (store.is_current() && !lists(table, cut) && self.can_list(table, cut)).then_some(cut)

@@ -67,7 +67,7 @@ impl Reporter {
         Some(rpc::SnapshotReport { revision: revision.0, snapshots, origin, ..blank })
     }
 
-    /// Returns a blank report, unless the last one is more recent than `interval`.
+    /// Starts a report for the caller to fill in. Returns `None` within `interval` of the previous report.
     fn start(&mut self, now: Time, interval: Duration) -> Option<rpc::SnapshotReport> {
         if self.reported_at.is_some_and(|at| now.since(at) < interval) {
             return None;

@@ -65,7 +65,7 @@ pub(super) struct Life {
 pub(super) struct Results {
     /// By job, state and store.
     runs: BTreeMap<[Name; 3], Vec<Run>>,
-    /// By job and store.
+    /// The costs of a snapshot in each round, keyed by job and store.
     lives: BTreeMap<[Name; 2], Vec<Life>>,
 }
 

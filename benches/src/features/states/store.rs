@@ -17,7 +17,7 @@ pub(super) enum Store<'a> {
 
 impl<'a> Store<'a> {
     pub(super) fn peer(program: &'a Path, scratch: &'a Path) -> Self {
-        // The verb is optional, and a program may answer an unknown verb in any way.
+        // Older peer programs lack `pids`, so an error or other output only omits their costs.
         let pids = call(program, &["pids"]).ok().and_then(|output| parse_pids(&output));
         if pids.is_none() {
             eprintln!(

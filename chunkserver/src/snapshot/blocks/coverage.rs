@@ -93,14 +93,14 @@ impl Coverage {
         }
     }
 
-    /// Notes a sequenced record, unless a cut has overtaken it.
+    /// Marks a sequenced record's block as preserved, unless the record predates the newest snapshot.
     pub(super) fn mark_preserved(&mut self, record: Record) {
         if record.covers(self.snapshot) {
             self.preserved.entry(record.block / BLOCKS).or_default().insert(record.block % BLOCKS);
         }
     }
 
-    /// Notes a block that was read as zeroes, unless a cut has overtaken the read.
+    /// Marks a block that was read as zeroes, unless the read predates the newest snapshot.
     pub(super) fn mark_zero(&mut self, record: Record) {
         if record.upto == self.snapshot {
             self.known_zero.entry(record.block / BLOCKS).or_default().insert(record.block % BLOCKS);

@@ -74,7 +74,7 @@ pub(super) struct Overwrite {
     pub(super) inherited: BlockSet,
     /// The change is a discard or another zeroing.
     pub(super) zeroes: bool,
-    /// The previous chunk has been copied as a whole.
+    /// The preceding chunk has been preserved as a version, which suggests a sequential writer.
     pub(super) follows_copy: bool,
     pub(super) may_start: bool,
 }
@@ -236,7 +236,7 @@ impl Blocks {
         !(self.coverage.pending(chunk) & blocks).is_empty()
     }
 
-    /// Whether `snapshot` is known to lose nothing by a change to these blocks.
+    /// Whether these blocks are already preserved for `snapshot`. For a zeroing, blocks known to be zero count too.
     pub(super) fn protects(
         &self,
         snapshot: u64,
