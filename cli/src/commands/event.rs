@@ -135,7 +135,7 @@ impl EventView {
 
 impl From<rpc::Event> for EventView {
     fn from(e: rpc::Event) -> Self {
-        let rpc::Event { revision, time_ms, kind, actor, reason, subject, detail } = e;
+        let rpc::Event { revision, time_ms, kind, actor, reason, subject, detail, .. } = e;
         Self {
             revision,
             time: time(time_ms),

@@ -150,6 +150,7 @@ pub(super) fn event(e: &EventRow) -> rpc::Event {
         reason: e.reason.clone(),
         subject: e.subject.clone(),
         detail: e.detail.clone(),
+        ..Default::default()
     }
 }
 

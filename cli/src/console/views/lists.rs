@@ -116,7 +116,8 @@ pub(super) async fn programs(cluster: &Cluster, parameters: &Parameters) -> Resu
 
 pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
     let subject = parameters.name.clone().unwrap_or_default();
-    let request = rpc::SearchEventsRequest { page: Some(request(parameters)), subject };
+    let request =
+        rpc::SearchEventsRequest { page: Some(request(parameters)), subject, combine: true };
     let reply = cluster.search_events(request).await?;
     let rows = reply.events.iter().map(|event| {
         json!({

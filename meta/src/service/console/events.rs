@@ -15,7 +15,7 @@ const COLUMNS: &[&str] = &["time", "kind", "subject", "actor"];
 
 pub(super) async fn search_events(
     consensus: &Arc<Consensus>,
-    rpc::SearchEventsRequest { page, subject }: rpc::SearchEventsRequest,
+    rpc::SearchEventsRequest { page, subject, .. }: rpc::SearchEventsRequest,
 ) -> Reply<rpc::EventPage> {
     let page = Page::new(&page.unwrap_or_default(), COLUMNS)?;
     consensus.linearized().await?;
