@@ -11,7 +11,11 @@ const EXTENDED: [&str; 4] = ["Attachments", "Backups", "Jobs", "Predictions"];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 
 /// Types that are also stored as JSON, and their attributes.
-const STORED: [(&str, &str); 5] = [
+const STORED: [(&str, &str); 9] = [
+    (".tidewater.v1.KeepRules", SERDE),
+    (".tidewater.v1.KeepRules", "#[serde(default)]"),
+    (".tidewater.v1.PolicySettings", SERDE),
+    (".tidewater.v1.PolicySettings", "#[serde(default)]"),
     (".tidewater.v1.KeySlots", SERDE),
     (".tidewater.v1.VolumeKeys", SERDE),
     (".tidewater.v1.LimitSetting", SERDE),

@@ -21,6 +21,7 @@ mod limits;
 mod maintenance;
 mod migration;
 mod outages;
+mod policies;
 mod predict;
 mod quota;
 mod revocations;

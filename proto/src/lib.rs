@@ -42,6 +42,8 @@ pub mod lineage;
 pub mod net;
 #[doc(hidden)]
 pub mod numeric;
+#[doc(hidden)]
+pub mod protection;
 pub mod reason;
 pub mod record;
 pub mod recovery;

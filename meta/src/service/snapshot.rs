@@ -62,6 +62,8 @@ pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::
         state: phase.into(),
         scheduled: row.scheduled,
         owner: row.owner.clone(),
+        policy: String::new(),
+        policy_id: 0,
         clones: Vec::new(),
         segment_ranges: row.segments.0.iter().flat_map(|&(first, last)| [first, last]).collect(),
     })
