@@ -63,6 +63,10 @@ pub struct Expiry {
 impl Expiry {
     /// Describes `certificate` if it expires soon. One without a `holder` is a CA.
     fn of(certificate: &Certificate, holder: Option<&Identity>, now: i64) -> Option<Self> {
+        // A console login is meant to expire.
+        if certificate.terms().login_of.is_some() {
+            return None;
+        }
         let Certificate { from, until, name, .. } = certificate;
         // Backdating must not make a short certificate look overdue before its renewal has even started.
         let is_managed = Line::embedded(&certificate.serial).is_some();

@@ -23,6 +23,7 @@ const MEMBER_PREFIX: &[u8] = b"tw\x01";
 const REPLACED_PREFIX: &[u8] = b"tw\x02";
 
 const HOST_URI: &str = "urn:tidewater:host:";
+const LOGIN_URI: &str = "urn:tidewater:login-of:";
 const REPLACES_URI: &str = "urn:tidewater:replaces:";
 const NO_RENEWAL_URI: &str = "urn:tidewater:no-renewal";
 const REPLACES_MAX: usize = 16;
@@ -87,6 +88,8 @@ pub(super) fn is_replacement_entry(serial: &[u8]) -> bool {
 pub struct Terms {
     /// The line of the server certificate with which this one is revoked.
     pub host: Option<Line>,
+    /// For a console login, the line of the admin's certificate, with which it is also revoked.
+    pub login_of: Option<Line>,
     /// Lines that stop renewing once this certificate is in use, the newest first.
     pub replaces: Vec<Line>,
     /// Whether the certificate must not be renewed.
@@ -101,6 +104,7 @@ impl Terms {
         };
         Self {
             host: lines(HOST_URI).next(),
+            login_of: lines(LOGIN_URI).next(),
             replaces: lines(REPLACES_URI).collect(),
             is_final: uris.iter().any(|uri| uri == NO_RENEWAL_URI),
         }
@@ -110,6 +114,7 @@ impl Terms {
     pub fn uris(&self, identity: &Identity) -> Vec<String> {
         let mut uris = identity.uris();
         uris.extend(self.host.map(|line| format!("{HOST_URI}{line}")));
+        uris.extend(self.login_of.map(|line| format!("{LOGIN_URI}{line}")));
         let replaced = self.replaces.iter().take(REPLACES_MAX);
         uris.extend(replaced.map(|line| format!("{REPLACES_URI}{line}")));
         uris.extend(self.is_final.then(|| NO_RENEWAL_URI.to_owned()));
@@ -201,7 +206,7 @@ mod tests {
             replaces in prop::collection::vec(any::<[u8; LINE_BYTES]>().prop_map(Line), 0..REPLACES_MAX),
             is_final in any::<bool>(),
         ) {
-            let terms = Terms { host, replaces, is_final };
+            let terms = Terms { host, login_of: replaces.first().copied(), replaces, is_final };
             let uris = terms.uris(&Identity::new("db", Role::Program, vec!["db".into()]));
             prop_assert_eq!(Terms::from_uris(&uris), terms);
         }

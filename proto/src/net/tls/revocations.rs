@@ -262,10 +262,11 @@ impl Revocations {
         })
     }
 
-    /// Whether any member of the line of the first certificate is revoked, or of the line of its host.
+    /// Whether any member of the line of the first certificate is revoked, or of the line of its host or admin.
     fn revokes_line(&self, chain: &[Certificate], known: &[&Certificate]) -> bool {
         let Some(leaf) = chain.first().filter(|leaf| !leaf.is_ca) else { return false };
-        let lines = [Some(leaf.line()), leaf.terms().host];
+        let terms = leaf.terms();
+        let lines = [Some(leaf.line()), terms.host, terms.login_of];
         let mut naming = self
             .lists()
             .filter(|list| lines.iter().flatten().any(|line| list.lines.contains(line)));
