@@ -17,6 +17,7 @@ use crate::{
         health, host, job, join, join_token, migration, node, predict, program, quota, schedule,
         segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
+    console,
     failure::{Code, Failure},
     help, lenient, meta_nodes,
     output::{Format, Output},
@@ -88,9 +89,9 @@ enum Noun {
     /// Run an NBD gateway
     #[command(subcommand)]
     Gateway(server::GatewayVerb),
-    /// Run the web console
+    /// Run the web console, and log in to it
     #[command(subcommand)]
-    Console(crate::console::Verb),
+    Console(console::Verb),
     /// Manage the metadata cluster and its members
     #[command(subcommand)]
     Cluster(cluster_verbs::Verb),
@@ -316,7 +317,7 @@ fn run(args: Args) -> Result<(), Failure> {
             let print = |joined: &_| output(&global).one(joined);
             tidewater_join::run(&args, global.tls_dir.as_deref(), global.timeout.0, print)
         }
-        Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
+        Noun::Console(console::Verb::Run(args)) => console::run(args, &global.endpoint),
         Noun::Man { directory } => crate::manual::write(help::extend(Args::command()), &directory),
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
@@ -411,13 +412,14 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Tiering(noun) => tiering::run(&context, noun).await,
             Noun::Failover(noun) => failover::run(&context, noun).await,
             Noun::Vm(vm::Verb::Disk(args)) => vm::disk::run(&context, args).await,
+            Noun::Console(console::Verb::Login(args)) => console::link::run(&context, args).await,
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)
             | Noun::Up(_)
             | Noun::Setup(_)
             | Noun::Join(_)
-            | Noun::Console(_)
+            | Noun::Console(console::Verb::Run(_))
             | Noun::Man { .. }
             | Noun::Meta(_)
             | Noun::Chunkserver(_)

@@ -10,7 +10,7 @@
 //! | `output`, [`failure`] | tables, JSON and exit codes |
 //! | `interrupt` | signals during administrative commands |
 //! | `server` | server start-up |
-//! | `console` | read-only web console |
+//! | `console` | web console |
 //! | `fstab` | `mount.tidewater` and `umount.tidewater` |
 //! | `helper` | the helper processes of mounts, supervised programs and the demo |
 //! | `meta_nodes` | where a process remembers the meta nodes |

@@ -18,6 +18,7 @@ mod join;
 mod keys;
 mod layout;
 mod limits;
+mod logins;
 mod maintenance;
 mod migration;
 mod outages;

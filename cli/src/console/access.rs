@@ -1,4 +1,4 @@
-//! Decides who may use the console, and sets the browser's security headers.
+//! Decides who may read the console, and sets the browser's security headers.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -19,8 +19,7 @@ use crate::failure::{Code, Failure};
 /// Guesses are not rate-limited, so the password must be long.
 const PASSWORD_BYTES_MIN: usize = 16;
 /// Allows only the console's own scripts, styles and API, and forbids framing.
-const CONTENT_POLICY: &str =
-    "default-src 'self'; img-src 'self' data:; base-uri 'none'; frame-ancestors 'none'";
+const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 pub(super) struct Access {
     /// Stored as a hash, whose comparison takes constant time.

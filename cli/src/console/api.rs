@@ -5,13 +5,15 @@ use std::{sync::Arc, time::Duration};
 use axum::{
     extract::{Path, Query, State, rejection::QueryRejection},
     http::{StatusCode, header},
-    response::{IntoResponse as _, Response},
+    response::{IntoResponse, Response},
 };
+use serde_json::{Value, json};
 use tidewater_client::Cluster;
 use tokio::sync::Semaphore;
 
 use super::{
     cache::{Answer, Cache},
+    repositories::{self, Repositories},
     views::{self, Parameters, View},
 };
 use crate::{
@@ -21,12 +23,10 @@ use crate::{
     output::{Format, Output},
 };
 
-/// Maximum concurrent connections. Further clients wait in the listen backlog.
-pub(super) const CONNECTIONS_MAX: usize = 64;
-/// Maximum lifetime of a connection, which serves one request.
-pub(super) const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum concurrent commands and views, which bounds the load on the meta leader.
 const COMMANDS_MAX: usize = 16;
+/// Maximum concurrent listings of backups. They count separately, because a repository may hang.
+const LISTINGS_MAX: usize = 4;
 /// Short, so that the page soon reports an unreachable cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -44,6 +44,7 @@ const COMMANDS: &[(&str, &str, Duration)] = &[
     ("nodes", "node list", FAST),
     ("volumes", "volume list", FAST),
     ("volume", "volume show -- NAME", FAST),
+    ("trash", "volume trash list", FAST),
     ("snapshots", "snapshot list -- NAME", FAST),
     ("forecast", "predict show -- NAME", FAST),
     ("heat", "tier heat -- NAME", SLOW),
@@ -64,12 +65,14 @@ pub(super) struct Api {
     endpoints: String,
     /// The views share this connection. Each command opens its own.
     context: Context,
-    cache: Cache,
+    pub(super) cache: Cache,
+    pub(super) repositories: Repositories,
+    listings: Arc<Semaphore>,
     permits: Arc<Semaphore>,
 }
 
 impl Api {
-    pub(super) fn new(endpoints: &[String]) -> Result<Self, Failure> {
+    pub(super) fn new(endpoints: &[String], repositories: Repositories) -> Result<Self, Failure> {
         endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
         let cluster = Cluster::builder().endpoints(endpoints).timeout(CLUSTER_TIMEOUT).build()?;
         let output = Output { format: Format::Json, headers: false, exact: true };
@@ -77,11 +80,24 @@ impl Api {
             endpoints: endpoints.join(","),
             context: Context { cluster, output, timeout: CLUSTER_TIMEOUT, yes: false },
             cache: Cache::default(),
+            repositories,
+            listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
             permits: Arc::new(Semaphore::new(COMMANDS_MAX)),
         })
     }
 
+    pub(super) fn cluster(&self) -> &Cluster {
+        &self.context.cluster
+    }
+
     async fn answer(&self, name: &str, parameters: &Parameters) -> Answer {
+        if name == "repositories" {
+            return self.cache.get(name.to_owned(), FAST, Box::pin(self.repository_list())).await;
+        }
+        if name == "backups" {
+            let key = format!("{name} {parameters:?}");
+            return self.cache.get(key, SLOW, Box::pin(self.backups(parameters))).await;
+        }
         if let Some(view) = View::named(name) {
             let key = format!("{view:?} {parameters:?}");
             let fetch = Box::pin(self.view(view, parameters));
@@ -92,7 +108,32 @@ impl Api {
             return refusal(&Failure::new(Code::NotFound, format!("there is no view {name:?}")));
         };
         let words = self.words(command, parameters.name.as_deref());
-        self.cache.get(format!("{words:?}"), lifetime, self.command(words)).await
+        self.cache.get(format!("{words:?}"), lifetime, Self::command(&self.permits, words)).await
+    }
+
+    async fn repository_list(&self) -> Answer {
+        let row = |address: &String| {
+            let options: Value = repositories::options(address).into_iter().collect();
+            json!({ "address": address, "options": options })
+        };
+        match self.repositories.all(self.cluster()).await {
+            Ok(all) => {
+                let items: Value = all.iter().map(row).collect();
+                (StatusCode::OK, json!({ "items": items }).to_string().into())
+            }
+            Err(failure) => refusal(&failure),
+        }
+    }
+
+    async fn backups(&self, parameters: &Parameters) -> Answer {
+        if let Err(failure) = self.repositories.check(self.cluster(), &parameters.repo).await {
+            return refusal(&failure);
+        }
+        let mut options = repositories::options(&parameters.repo);
+        options.extend(parameters.name.as_deref().map(|name| ("volume", name)));
+        let mut words = self.words("backup list", None);
+        words.extend(options.iter().map(|(name, value)| format!("--{name}={value}")));
+        Self::command(&self.listings, words).await
     }
 
     fn words(&self, command: &str, name: Option<&str>) -> Vec<String> {
@@ -102,8 +143,8 @@ impl Api {
         flags.into_iter().chain(words).map(str::to_owned).collect()
     }
 
-    async fn command(&self, words: Vec<String>) -> Answer {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
+    async fn command(permits: &Arc<Semaphore>, words: Vec<String>) -> Answer {
+        let permit = Arc::clone(permits).acquire_owned().await.expect("never closed");
         let ran = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             query(&words)
@@ -126,6 +167,28 @@ impl Api {
     }
 }
 
+/// The error response of a handler.
+pub(super) struct Refusal(Answer);
+
+impl Refusal {
+    /// Status 401 would make the browser forget the console's password.
+    pub(super) fn forbidden(reason: &str) -> Self {
+        Self((StatusCode::FORBIDDEN, refusal(&Failure::new(Code::Other, reason)).1))
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        Self(refusal(&failure))
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        respond(self.0)
+    }
+}
+
 fn refusal(failure: &Failure) -> Answer {
     let status = match failure.code {
         Code::Usage => StatusCode::BAD_REQUEST,
@@ -142,9 +205,12 @@ pub(super) async fn serve(
     Path(view): Path<String>,
     parameters: Result<Query<Parameters>, QueryRejection>,
 ) -> Response {
-    let (status, body) = match parameters {
+    respond(match parameters {
         Ok(Query(parameters)) => api.answer(&view, &parameters).await,
         Err(rejection) => refusal(&Failure::new(Code::Usage, rejection.body_text())),
-    };
+    })
+}
+
+pub(super) fn respond((status, body): Answer) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

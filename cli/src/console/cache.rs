@@ -38,6 +38,11 @@ impl Cache {
         Arc::clone(slots.entry(key).or_default())
     }
 
+    /// Forgets every answer, so that the pages show the result of an action at once.
+    pub(super) fn clear(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     /// Returns the kept answer for `key`, or else awaits `fetch`. Concurrent callers share one fetch.
     pub(super) async fn get(
         &self,

@@ -228,6 +228,7 @@ interface VolumeDetail {
   volume: Volume;
   row: VolumeRow;
   groups: Group[];
+  limitsForm?: Values;
   servers?: Share[];
   schedule?: { everyMs: number; keep: number } | null;
   slo?: Slo | null;
@@ -238,6 +239,7 @@ interface Snapshot {
   created: string;
   state: string;
   scheduled: boolean;
+  policy?: string;
   clones: string[];
 }
 interface ProgramRow {
@@ -364,7 +366,65 @@ interface Outlook {
   servers: ServerHeat[];
 }
 
+/** The contents of a form, by field. */
+type Values = Record<string, string>;
+
+interface Field {
+  name: string;
+  label: string;
+  kind: string;
+  hint: string;
+  required: boolean;
+  section: string;
+}
+
+interface Action {
+  id: string;
+  title: string;
+  note: string;
+  fields: Field[];
+}
+
+interface Outcome {
+  succeeded: boolean;
+  command: string;
+  stdout: string;
+  stderr: string;
+}
+
+interface Policy {
+  name: string;
+  volumes: number;
+  missingVolumes: string[];
+  nextMs: number;
+  form: Values;
+}
+
+interface Repository {
+  address: string;
+  options: Record<string, string>;
+}
+
+interface Backup {
+  id: string;
+  volume: string;
+  snapshotTime: string;
+  dataBytes: number;
+  encrypted?: boolean;
+}
+
+interface DeletedVolume extends Volume {
+  id: number;
+  deleted: string;
+  purge: string;
+}
+
 interface Views {
+  actions: List<Action> & { endpoint: string };
+  policies: List<Policy>;
+  repositories: List<Repository>;
+  backups: List<Backup>;
+  trash: List<DeletedVolume>;
   summary: Summary;
   "volume-page": Page<VolumeRow>;
   "volume-detail": VolumeDetail;
@@ -399,6 +459,7 @@ interface Views {
 
 interface Query {
   name?: string;
+  repo?: string;
   query?: string;
   sort?: string;
   descending?: boolean;

@@ -34,6 +34,18 @@ interface ListOptions<T> {
   filter?: Content;
 }
 
+/** What a button passes to the form of its action. */
+interface Preset {
+  /** Values that the user cannot change. */
+  fixed?: Values;
+  /** The settings of the object that is edited. */
+  current?: Values;
+  suggested?: Values;
+  choices?: Record<string, string[]>;
+  /** The page to open after a success, and the field that names its object. */
+  next?: { page: string; field?: string };
+}
+
 interface Series {
   name: string;
   tone: string;

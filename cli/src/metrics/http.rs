@@ -11,18 +11,17 @@ use axum::{
     serve::Listener,
 };
 use tidewater_client::metrics::CONTENT_TYPE;
+use tidewater_proto::tls::Transport;
 use tokio::{
     io::{self, AsyncReadExt as _, DuplexStream},
     net::TcpListener,
     sync::Semaphore,
 };
+use tokio_rustls::TlsAcceptor;
 
-/// Maximum request size. Scrapers and browsers send a few hundred bytes.
-const REQUEST_BYTES_MAX: u64 = 8 << 10;
-/// Maximum concurrent connections. Further clients wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 8;
-/// Maximum lifetime of a connection, so that stalled clients cannot block scrapes.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Scrapers send a few hundred bytes.
+const LIMITS: Limits =
+    Limits { connections: 8, lifetime: Duration::from_secs(5), request_bytes: 8 << 10 };
 /// Buffer between a socket and axum, in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 
@@ -37,7 +36,7 @@ where
         .route("/metrics", get(metrics))
         .fallback(|| async { (StatusCode::NOT_FOUND, "see /metrics\n") })
         .layer(map_response(close_connection));
-    axum::serve(LimitedListener::new(listener, CONNECTIONS_MAX, CLIENT_TIMEOUT), router).await
+    axum::serve(LimitedListener::new(listener, LIMITS, None), router).await
 }
 
 /// Ends the connection after this response, because [`LimitedListener`] applies its limits per connection.
@@ -46,45 +45,72 @@ pub(crate) async fn close_connection(mut response: Response) -> Response {
     response
 }
 
+/// Returns the TLS settings for the next connection.
+pub(crate) type Acceptors = Box<dyn FnMut() -> TlsAcceptor + Send>;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    /// Further clients wait in the listen backlog.
+    pub(crate) connections: usize,
+    /// Includes any TLS handshake, so that stalled clients cannot block others.
+    pub(crate) lifetime: Duration,
+    pub(crate) request_bytes: u64,
+}
+
+/// One end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peer {
+    pub(crate) address: SocketAddr,
+    pub(crate) is_encrypted: bool,
+}
+
 /// Enforces the connection, size and time limits, for which `axum::serve` has no settings.
 ///
 /// A task owns each socket and relays it to axum through a pipe, so it can close the socket at the deadline.
 pub(crate) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
-    lifetime: Duration,
+    limits: Limits,
+    tls: Option<Acceptors>,
 }
 
 impl LimitedListener {
-    pub(crate) fn new(listener: TcpListener, connections: usize, lifetime: Duration) -> Self {
-        Self { listener, permits: Arc::new(Semaphore::new(connections)), lifetime }
+    pub(crate) fn new(listener: TcpListener, limits: Limits, tls: Option<Acceptors>) -> Self {
+        Self { listener, permits: Arc::new(Semaphore::new(limits.connections)), limits, tls }
     }
 }
 
 impl Listener for LimitedListener {
     type Io = DuplexStream;
-    type Addr = SocketAddr;
+    type Addr = Peer;
 
-    async fn accept(&mut self) -> (DuplexStream, SocketAddr) {
+    async fn accept(&mut self) -> (DuplexStream, Peer) {
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
-        let (mut socket, peer) = Listener::accept(&mut self.listener).await;
+        let (socket, peer) = Listener::accept(&mut self.listener).await;
         let (connection, mut pipe) = io::duplex(PIPE_BYTES);
-        let lifetime = self.lifetime;
+        let limits = self.limits;
+        let acceptor = self.tls.as_mut().map(|next| next());
+        let relay = async move {
+            let stream: Box<dyn Transport> = match acceptor {
+                Some(acceptor) => Box::new(acceptor.accept(socket).await?),
+                None => Box::new(socket),
+            };
+            let (reader, writer) = io::split(stream);
+            let mut limited = io::join(reader.take(limits.request_bytes), writer);
+            io::copy_bidirectional(&mut limited, &mut pipe).await
+        };
         tokio::spawn(async move {
-            let (reader, writer) = socket.split();
-            let mut limited = io::join(reader.take(REQUEST_BYTES_MAX), writer);
-            let relay = io::copy_bidirectional(&mut limited, &mut pipe);
-            if !matches!(tokio::time::timeout(lifetime, relay).await, Ok(Ok(_))) {
+            if !matches!(tokio::time::timeout(limits.lifetime, relay).await, Ok(Ok(_))) {
                 // The clock probe in jepsen/src/nemesis/clocks.rs matches this message and its target.
                 tracing::debug!(%peer, "metrics client disconnected or timed out");
             }
             drop(permit);
         });
-        (connection, peer)
+        (connection, Peer { address: peer, is_encrypted: self.tls.is_some() })
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+    fn local_addr(&self) -> io::Result<Peer> {
+        Ok(Peer { address: self.listener.local_addr()?, is_encrypted: self.tls.is_some() })
     }
 }
 
@@ -102,13 +128,16 @@ mod tests {
         let served = body.clone();
         tokio::spawn(serve(listener, move || served.clone()));
         let mut clients = Vec::new();
-        for _ in 0..=CONNECTIONS_MAX {
+        for _ in 0..=LIMITS.connections {
             clients.push(TcpStream::connect(address).await.expect("connects"));
         }
-        clients[CONNECTIONS_MAX].write_all(b"GET /metrics HTTP/1.1\r\n\r\n").await.expect("sent");
+        clients[LIMITS.connections]
+            .write_all(b"GET /metrics HTTP/1.1\r\n\r\n")
+            .await
+            .expect("sent");
         let mut text = String::new();
         for client in &mut clients {
-            let read = tokio::time::timeout(12 * CLIENT_TIMEOUT, client.read_to_string(&mut text));
+            let read = tokio::time::timeout(12 * LIMITS.lifetime, client.read_to_string(&mut text));
             read.await.expect("the server closes the connection").expect("readable");
         }
         assert!(text.starts_with("HTTP/1.1 200 ") && text.ends_with(&body), "{text:.200}");

@@ -12,6 +12,12 @@ use serde_json::{Value, json};
 use tidewater_launcher::{Ports, scrape::http_client, wait_until};
 
 const LIMIT: Duration = Duration::from_mins(2);
+/// More than any page has controls.
+const TABS_MAX: usize = 200;
+
+pub(crate) const TAB: &str = "\u{e004}";
+pub(crate) const ENTER: &str = "\u{e007}";
+pub(crate) const ESCAPE: &str = "\u{e00c}";
 
 pub(crate) struct Browser {
     driver: Child,
@@ -50,7 +56,9 @@ impl Browser {
         args.extend(off.map(|feature| format!("--disable-{feature}")));
         // Chromium refuses to start its sandbox as root.
         args.extend(geteuid().is_root().then(|| "--no-sandbox".to_owned()));
-        let options = json!({ "goog:chromeOptions": { "args": args } });
+        // The browser does not know the CA of a test.
+        let options =
+            json!({ "acceptInsecureCerts": true, "goog:chromeOptions": { "args": args } });
         let session = format!("http://127.0.0.1:{port}/session");
         let mut browser = Self { driver, session, _ports: ports, _profile: profile };
         let request = json!({ "capabilities": { "alwaysMatch": options } });
@@ -112,6 +120,35 @@ impl Browser {
         let keyboard =
             json!({ "type": "key", "id": "keys", "actions": strokes.collect::<Value>() });
         self.call("actions", &json!({ "actions": [keyboard] }));
+    }
+
+    /// Waits for an element, and gives it the focus.
+    pub(crate) fn focus(&self, selector: &str) {
+        let node = format!("document.querySelector({})", json!(selector));
+        self.await_true(&format!("({node}?.focus(), document.activeElement === {node})"));
+    }
+
+    /// Waits for an element, and presses Tab until it has the focus.
+    pub(crate) fn tab_to(&self, selector: &str) {
+        self.await_text(selector, &[]);
+        let has_focus = format!("document.activeElement.matches({})", json!(selector));
+        for _ in 0..TABS_MAX {
+            if self.evaluate(&has_focus) == true {
+                return;
+            }
+            self.press(TAB);
+        }
+        panic!("the keyboard does not reach {selector}");
+    }
+
+    /// A window cannot be made as narrow as a phone.
+    pub(crate) fn emulate_phone(&self, width: u32) {
+        let screen =
+            json!({ "width": width, "height": 780, "deviceScaleFactor": 1, "mobile": true });
+        self.call(
+            "goog/cdp/execute",
+            &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": screen }),
+        );
     }
 
     pub(crate) fn resize(&self, width: u32, height: u32) {

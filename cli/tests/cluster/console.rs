@@ -1,5 +1,8 @@
 //! The web console, in headless Chromium and over plain HTTP, against a real cluster.
 
+mod actions;
+pub(crate) mod logins;
+
 use std::{
     fs,
     io::{Read as _, Write as _},
@@ -27,6 +30,7 @@ use crate::{
 const VOLUME: &str = "-a/<img/src=x>&b#c?  it's $HOME";
 const PROGRAM: &str = "<b>db</b>";
 pub(crate) const SECTION: &str = "Starting the console";
+pub(crate) const LOGIN_SECTION: &str = "Logging in";
 
 fn cluster(chunkservers: usize) -> (Cluster, Shell) {
     let spec = ClusterSpec { chunkservers, ..four_servers(16 << 20) };
@@ -40,9 +44,13 @@ fn console(shell: &Shell, port: u16, flags: &str) -> Background {
     let command = section(SECTION)[0].replace(":7481", &format!(":{port}"));
     let viewer = crate::on_tls::tls_directory("console");
     let console = shell.start(&format!("{command} --tls-dir {viewer} {flags}"));
+    await_listener(port);
+    console
+}
+
+fn await_listener(port: u16) {
     let listens = || TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string());
     wait_until("the console", IO_LIMIT, listens).expect("the console listens");
-    console
 }
 
 /// Sends one request and returns the whole response.
@@ -200,9 +208,7 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     }
     run(&shell, &session.command("Limit its IOPS").replace("IOPS", "500"));
     session.await_panel("Snapshots and clones", &["NAME", "ready"]);
-    let clone =
-        browser.evaluate("document.querySelector('[aria-label^=Snapshots] code').innerText");
-    run(&shell, &format!("{}-clone", clone.as_str().expect("text")));
+    run(&shell, &session.command("Clone a snapshot").replace("CLONE", "NAME-clone"));
     session.await_panel("Snapshots and clones", &["NAME-clone"]);
     session.await_panel("Settings", &[PROGRAM, "500 IOPS", "Throttled", "p99 10 ms"]);
     browser.await_text("main", &["every 1 h, keeping 24", "Time throttled"]);

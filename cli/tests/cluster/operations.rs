@@ -156,8 +156,13 @@ fn every_guide_section_with_commands_is_run() {
             continue;
         }
         let by_hand = [REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
-        if [crate::migration::SECTION, crate::up::SECTION, crate::console::SECTION]
-            .contains(&title.as_str())
+        if [
+            crate::migration::SECTION,
+            crate::up::SECTION,
+            crate::console::SECTION,
+            crate::console::LOGIN_SECTION,
+        ]
+        .contains(&title.as_str())
         {
             continue;
         }

@@ -213,6 +213,17 @@ fn an_overloaded_volume_moves_only_when_approved_and_within_the_budget() {
     let refusal = run(&fixture.cluster, &format!("decision approve {vetoed}")).error();
     assert!(refusal["message"].as_str().unwrap().contains("its state is vetoed"), "{refusal}");
 
+    // The console runs the same two commands.
+    let mut shell = Shell::new(fixture.cluster.directory());
+    shell.set("TIDEWATER_ENDPOINT", fixture.cluster.endpoints().join(","));
+    let mut console = crate::console::logins::Client::start(&mut shell, "");
+    console.log_in(&shell, "");
+    let vetoed = fixture.await_decision(vetoed, "pending", "reactive");
+    let values = serde_json::json!({ "volume": "shop", "id": vetoed.to_string() });
+    console.act("decision-veto", &values).unwrap();
+    let refusal = console.act("decision-approve", &values).unwrap_err();
+    assert!(refusal.contains("its state is vetoed"), "{refusal}");
+
     let approved = fixture.await_decision(vetoed, "pending", "reactive");
     assert!(fixture.migrations().is_empty());
     pin(

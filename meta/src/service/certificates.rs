@@ -12,7 +12,7 @@ use tidewater_proto::{
 };
 use tokio::sync::Mutex;
 
-use super::{revocations::publish_revocations, unary_service};
+use super::{access::caller_chain, revocations::publish_revocations, unary_service};
 use crate::{
     consensus::{Consensus, Failure, Reply, caller::caller},
     issuer::{IssuerChain, Issuing, Turn, credentials, custody, now_seconds, published, signing},
@@ -92,8 +92,12 @@ async fn sign_recorded(
     })
 }
 
-/// A cluster that still accepts plaintext must not give lasting credentials to an unknown caller.
+/// A cluster that still accepts plaintext must not give lasting credentials to an unknown caller. Nor may a console
+/// login obtain credentials that outlast it.
 pub(super) fn check_certified() -> Result<(), Rejected> {
+    if caller_chain().first().is_some_and(|leaf| leaf.terms().login_of.is_some()) {
+        return Err(Rejected::conflict("a console login cannot issue credentials"));
+    }
     caller()
         .map(drop)
         .ok_or_else(|| Rejected::conflict("this request needs an admin's certificate"))
@@ -260,7 +264,9 @@ fn describe(
     lists: &Revocations,
     now_seconds: i64,
 ) -> rpc::IssuedCertificate {
-    let state = if lists.names_line(line) || row.host().is_some_and(|host| lists.names_line(host)) {
+    let terms = Terms::from_uris(&row.uris);
+    let mut lines = [Some(line), terms.host, terms.login_of].into_iter().flatten();
+    let state = if lines.any(|line| lists.names_line(line)) {
         "revoked"
     } else if row.until_seconds < now_seconds {
         "expired"

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{
     console::{Console, survey::Surveys},
+    logins::Links,
     shares::ShareCache,
 };
 use crate::{
@@ -44,6 +45,7 @@ pub(crate) struct Handles {
     pub(crate) probed: Arc<Probed>,
     pub(crate) reviewer: Arc<Reviewer>,
     pub(super) console: Arc<Console>,
+    pub(super) links: Links,
     pub(super) shares: ShareCache,
     /// Held while revocation lists are merged and proposed.
     pub(super) publishing: tokio::sync::Mutex<()>,
@@ -103,6 +105,7 @@ impl Handles {
             probed,
             reviewer,
             console,
+            links: Links::default(),
             shares: ShareCache::default(),
             publishing: tokio::sync::Mutex::default(),
             removing: tokio::sync::Mutex::default(),

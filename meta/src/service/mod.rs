@@ -22,6 +22,7 @@ mod layout;
 mod limits;
 mod lineage;
 mod local_address;
+mod logins;
 mod maintenance;
 mod meta;
 mod meta_probes;
@@ -87,6 +88,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     keys::register(handles, &mut routes);
     layout::register(handles, &mut routes);
     limits::register(handles, &mut routes);
+    logins::register(handles, &mut routes);
     maintenance::register(handles, &mut routes);
     meta::register(handles, &mut routes);
     meta_probes::register(handles, &mut routes);

@@ -141,6 +141,12 @@ pub(crate) enum Command {
     SetKeys(rpc::VolumeKeys),
     PublishRevocations(Publish),
     Certificates(super::certificates::Op),
+    /// Adds only an event.
+    RecordConsoleAction {
+        actor: String,
+        subject: String,
+        command: String,
+    },
     Batch(Vec<Command>),
     By {
         actor: String,
@@ -372,6 +378,7 @@ impl Command {
         match self {
             Self::ChangeSet(ChangeSet { change: SetChange::Recover { .. }, .. })
             | Self::RegisterServer(RegisterServer { is_unverified: true, .. })
+            | Self::RecordConsoleAction { .. }
             | Self::ReportLogs { .. }
             | Self::Certificates(_)
             | Self::Host(_) => RELEASE_0_4,
@@ -457,6 +464,7 @@ impl Command {
             Self::SetKeys(_) => "set-keys",
             Self::PublishRevocations(_) => "publish-revocations",
             Self::Certificates(_) => "certificates",
+            Self::RecordConsoleAction { .. } => "record-console-action",
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),
             Self::Job(_) => "job",

@@ -348,6 +348,7 @@ named! {
         SloChanged = "slo-changed",
         RevocationsPublished = "revocations-published",
         CertificateAdded = "certificate-added",
+        ConsoleAction = "console-action",
         PredictChanged = "predict-changed",
         DecisionChanged = "decision-changed",
         TierPolicyChanged = "tier-policy-changed",

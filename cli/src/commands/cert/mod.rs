@@ -1,7 +1,7 @@
 //! `tidewater cert`: a certificate authority in a directory, or without `--ca` the cluster's issuer.
 
 pub(crate) mod in_memory;
-mod online;
+pub(crate) mod online;
 mod publish;
 mod revoke;
 

@@ -38,7 +38,7 @@ pub(crate) struct DelegateArgs {
 }
 
 /// The cluster's refusals say what to do, so the general hint would mislead.
-pub(super) fn refusal(error: MetaError) -> Failure {
+pub(crate) fn refusal(error: MetaError) -> Failure {
     if error.code == MetaCode::Conflict {
         Failure::new(Code::Conflict, error.message)
     } else {

@@ -1,15 +1,20 @@
 // Routes the URL fragment to a page, and draws that page whenever an answer arrives.
 
+import { dialog } from "./actions/dialog.js";
+import { openForm } from "./actions/form.js";
+import { account, checkLogin, explainLogin, followLink, logOut } from "./actions/login.js";
 import { Disconnected } from "./api.js";
 import { copyCommand } from "./command.js";
 import { element, patchChildren } from "./dom.js";
 import { time } from "./format.js";
+import { backups } from "./pages/backups.js";
 import { decision, decisions } from "./pages/decisions.js";
 import { events } from "./pages/events.js";
 import { forecast } from "./pages/forecast.js";
 import { banner, health } from "./pages/health.js";
 import { jobs } from "./pages/jobs.js";
 import { overview } from "./pages/overview.js";
+import { policies } from "./pages/policies.js";
 import { program, programs } from "./pages/programs.js";
 import { server, servers } from "./pages/servers.js";
 import { volume } from "./pages/volume.js";
@@ -25,12 +30,25 @@ const SEARCH_DELAY_MS = 200;
 
 /** @type {Map<string, (summary: Summary) => Content>} */
 const PAGES = new Map(
-  Object.entries({ overview, health, volumes, servers, programs, forecast, decisions, jobs, migrations: jobs, events }),
+  Object.entries({
+    overview,
+    health,
+    volumes,
+    policies,
+    backups,
+    servers,
+    programs,
+    forecast,
+    decisions,
+    jobs,
+    migrations: jobs,
+    events,
+  }),
 );
 /** @type {Map<string, (summary: Summary, name: string) => Content>} */
 const DETAILS = new Map(Object.entries({ volumes: volume, servers: server, programs: program, decisions: decision }));
 
-const [main, status, updated, skip] = ["main", "#banner", "#updated", "#skip"].map(
+const [main, status, updated, user, skip] = ["main", "#banner", "#updated", "#account", "#skip"].map(
   (selector) => /** @type {HTMLElement} */ (document.querySelector(selector)),
 );
 
@@ -68,6 +86,9 @@ function draw() {
     patchChildren(status, element("div", {}, value && banner(value)));
   }
   updated.textContent = receivedMs ? `Updated ${time(receivedMs)}` : "";
+  // Dialogs open between two draws, and need this view at once.
+  read("actions");
+  patchChildren(user, element("div", {}, account()));
   const { path, page, name } = route();
   patchChildren(main, element("div", {}, element("div", { class: "page", "data-key": path }, content(summary))));
   main.classList.toggle("stale", isStale);
@@ -82,6 +103,7 @@ const render = () => track(draw);
 
 function poll() {
   if (document.hidden) return;
+  checkLogin();
   refresh();
   render();
 }
@@ -94,6 +116,7 @@ answers.addEventListener("change", () => {
 
 let shownPath = route().path;
 addEventListener("hashchange", () => {
+  followLink();
   render();
   if (shownPath === route().path) return;
   shownPath = route().path;
@@ -111,11 +134,16 @@ main.addEventListener("input", ({ target }) => {
   typing = setTimeout(search, SEARCH_DELAY_MS);
 });
 
-main.addEventListener("click", ({ target }) => {
-  if (target instanceof HTMLElement && target.matches(".command button")) copyCommand(target);
+addEventListener("click", ({ target }) => {
+  if (!(target instanceof HTMLElement)) return;
+  if (target.matches(".command button")) copyCommand(target);
+  if (target.dataset.action) openForm(target);
+  if (target.dataset.login === "in") explainLogin();
+  if (target.dataset.login === "out") logOut();
 });
 
 addEventListener("keydown", (event) => {
+  if (dialog.open) return;
   if (event.key !== "/" || event.ctrlKey || event.metaKey || event.target instanceof HTMLInputElement) return;
   const input = main.querySelector("input");
   if (input) event.preventDefault();
@@ -125,4 +153,6 @@ addEventListener("keydown", (event) => {
 skip.addEventListener("click", () => main.focus());
 document.addEventListener("visibilitychange", poll);
 setInterval(poll, REFRESH_MS);
+followLink();
+checkLogin();
 render();

@@ -1,4 +1,4 @@
-// The CLI commands that the console shows in place of buttons that would change the cluster.
+// The CLI commands that the console offers for copying.
 
 import { element } from "./dom.js";
 import { panel } from "./widgets.js";
@@ -21,6 +21,11 @@ export function command(verb, operands = [], options = {}) {
   // A name that starts with a dash would be read as an option.
   const hasDash = operands.some((operand) => `${operand}`.startsWith("-"));
   const text = ["tidewater", verb, ...(hasDash ? [...flags, "--", ...words] : [...words, ...flags])].join(" ");
+  return commandText(text);
+}
+
+/** @type {(text: string) => HTMLElement} */
+export function commandText(text) {
   const copy = element("button", { type: "button", "aria-label": `Copy ${text}` }, "Copy");
   return element("span", { class: "command" }, element("code", {}, text), copy);
 }
@@ -29,7 +34,7 @@ export function command(verb, operands = [], options = {}) {
 export function actions(commands) {
   const rows = Object.entries(commands).filter(([, shown]) => shown);
   const items = rows.map(([name, shown]) => element("div", {}, element("dt", {}, name), element("dd", {}, shown)));
-  const hint = element("span", { class: "note" }, "The console is read-only. Replace the words in capitals.");
+  const hint = element("span", { class: "note" }, "Replace the words in capitals.");
   return panel("Commands", hint, element("dl", { class: "actions" }, items));
 }
 

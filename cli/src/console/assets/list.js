@@ -55,7 +55,13 @@ function table(list, wanted, page) {
   if (page.matched === 0) return empty(wanted.query ? `Nothing matches “${wanted.query}”.` : list.empty);
   const titles = list.columns.map((column) => header(list, column, wanted));
   const rows = page.items.map((row) =>
-    element("tr", {}, ...list.columns.map(({ cell, style }) => element("td", { class: style }, cell(row)))),
+    element(
+      "tr",
+      {},
+      ...list.columns.map(({ title, cell, style }) =>
+        element("td", { class: style, "data-title": typeof title === "string" && title }, cell(row)),
+      ),
+    ),
   );
   const shown = element("table", {}, element("thead", {}, element("tr", {}, titles)), element("tbody", {}, rows));
   return [element("div", { class: "scroll", "data-key": "rows" }, shown), pager(list, page)];

@@ -16,7 +16,8 @@ export const answers = new EventTarget();
 
 /** @param {Entry} entry */
 async function update(entry) {
-  if (entry.pending) return;
+  // The table of actions never changes.
+  if (entry.pending || (entry.view === "actions" && entry.value)) return;
   entry.pending = true;
   try {
     entry.value = await get(entry.view, entry.parameters).catch((error) => {

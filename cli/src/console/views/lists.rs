@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
-use super::{Error, Parameters, findings, load};
+use super::{Error, Parameters, findings, forms, load};
 use crate::commands::{Context, volume::document};
 
 fn request(parameters: &Parameters) -> rpc::PageRequest {
@@ -88,12 +88,14 @@ pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Err
             "fragments": share.fragments,
         })
     };
+    let limits = detail.summary.as_ref().and_then(|row| row.volume.as_ref()?.limits);
     let schedule = detail.schedule.map(|one| json!({ "everyMs": one.every_ms, "keep": one.keep }));
     Ok(json!({
         "volume": volume,
         "row": detail.summary.as_ref().map(volume_row),
         "groups": findings(&detail.groups),
         "servers": detail.servers.iter().map(share).collect::<Value>(),
+        "limitsForm": forms::limits(&limits.unwrap_or_default()),
         "schedule": schedule,
         "slo": detail.slo.as_ref().map(slo),
     }))

@@ -1,5 +1,6 @@
 //! Views that no CLI command prints: pages of long lists, and the data of charts.
 
+mod forms;
 mod lists;
 mod load;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use tidewater_client::{CallError, MetaCode, MetaError};
 use tidewater_proto::rpc;
 
-use super::api::FAST;
+use super::{actions::ACTIONS, api::FAST};
 use crate::{
     commands::{Context, HostNames, failover::program as supervised},
     failure::{Code, Failure},
@@ -21,6 +22,7 @@ use crate::{
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Parameters {
     pub(super) name: Option<String>,
+    pub(super) repo: String,
     query: String,
     sort: String,
     descending: bool,
@@ -81,6 +83,8 @@ pub(super) enum View {
     Planner,
     Load,
     Outlook,
+    Policies,
+    Actions,
 }
 
 impl View {
@@ -96,6 +100,8 @@ impl View {
             "planner" => Self::Planner,
             "load" => Self::Load,
             "outlook" => Self::Outlook,
+            "policies" => Self::Policies,
+            "actions" => Self::Actions,
             _ => return None,
         })
     }
@@ -131,6 +137,10 @@ impl View {
                 json!({ "items": items })
             }
             Self::Planner => planner(&cluster.get_predict_status(rpc::Empty {}).await?),
+            Self::Policies => forms::policies(cluster, parameters.name.clone()).await?,
+            Self::Actions => {
+                json!({ "items": *ACTIONS, "endpoint": cluster.endpoints().join(",") })
+            }
             Self::Load => load::history(cluster, parameters).await?,
             Self::Outlook => load::outlook(&cluster.get_outlook(rpc::Empty {}).await?),
         })

@@ -32,6 +32,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&[Role::Admin], "Certificates/SetIssuer Certificates/GetIssuer Certificates/IssueCertificate"),
     (&[Role::Admin], "Certificates/ListCertificates Certificates/RevokeCertificates"),
     (&[Role::Admin, Role::Server], "Certificates/OfferIssuerKey"),
+    (&[Role::Admin], "Logins/CreateLoginLink Logins/RecordConsoleAction"),
+    (&[Role::Admin, Role::Server, Role::Viewer], "Logins/RedeemLoginLink"),
     (&[Role::Server], "Certificates/SignRecorded"),
     (&Role::ALL, "Revocations/SyncRevocations"),
     (&[Role::Admin, Role::Server], "Revocations/PublishRevocations"),

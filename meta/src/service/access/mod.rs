@@ -13,11 +13,12 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, Limited};
 use tidewater_proto::{
     reason::Reason,
-    tls::{Caller, Identity, Role},
+    tls::{Caller, Identity, Role, pki::Certificate},
 };
 use tonic::{Status, body::Body, codegen::http};
 
@@ -35,6 +36,16 @@ pub(super) use self::{read_only::name_reader, scope::check_grants};
 
 /// The largest request of a program. It equals tonic's default message limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+tokio::task_local! {
+    static CHAIN: Arc<[Bytes]>;
+}
+
+/// The certificate of the [`caller`] and its intermediate CAs. Empty in plaintext, and outside the request's own task.
+pub(super) fn caller_chain() -> Vec<Certificate> {
+    let chain = CHAIN.try_with(Arc::clone).unwrap_or_default();
+    chain.iter().filter_map(|der| Certificate::parse(der)).collect()
+}
 
 /// The [`caller`], if it is a program. Handlers leave out of their replies what it is not granted.
 pub(super) fn program() -> Option<Arc<Identity>> {
@@ -76,10 +87,12 @@ where
             let status = Status::from(Failure::NotLeader { leader });
             return Box::pin(async move { Ok(status.into_http()) });
         }
-        let identity = match request.extensions().get::<Sender>().map(|sender| &sender.caller) {
-            Some(Caller::Trusted) => return Box::pin(self.inner.call(request)),
-            Some(Caller::Certified(identity)) => Arc::clone(identity),
-            Some(Caller::Anonymous) | None => {
+        let (identity, chain) = match request.extensions().get::<Sender>().cloned() {
+            Some(Sender { caller: Caller::Trusted, .. }) => {
+                return Box::pin(self.inner.call(request));
+            }
+            Some(Sender { caller: Caller::Certified(identity), chain }) => (identity, chain),
+            Some(Sender { caller: Caller::Anonymous, .. }) | None => {
                 let status = Status::unauthenticated("the cluster requires a TLS certificate");
                 return Box::pin(async move { Ok(status.into_http()) });
             }
@@ -90,7 +103,8 @@ where
         Box::pin(async move {
             match authorize(&consensus, &identity, request).await {
                 Ok(request) => {
-                    CALLER.scope(Some(identity), async move { inner.call(request).await }).await
+                    let served = CHAIN.scope(chain, async move { inner.call(request).await });
+                    CALLER.scope(Some(identity), served).await
                 }
                 Err(status) => Ok(status.into_http()),
             }

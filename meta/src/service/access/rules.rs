@@ -138,6 +138,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
         ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
 
+        ("Logins", "CreateLoginLink" | "RecordConsoleAction") => only(ADMIN),
+        ("Logins", "RedeemLoginLink") => only(READ),
+
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => {
             or_program!(READ, |s, r: ListCodingStatusRequest| s.read_volume(&r.volume))

@@ -70,6 +70,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::SloChanged
         | K::RevocationsPublished
         | K::CertificateAdded
+        | K::ConsoleAction
         | K::PredictChanged
         | K::DecisionChanged
         | K::TierPolicyChanged

@@ -4,7 +4,7 @@
 use super::{Step, apply};
 use crate::state::{
     command::{Command, Proposal},
-    outcome::Outcome,
+    outcome::{Applied, Outcome},
     rows::{EventKind, EventRow},
 };
 
@@ -102,6 +102,16 @@ pub(super) fn attribute(step: &mut Step<'_>, actor: &str, command: &Command) -> 
         }
     }
     outcome
+}
+
+pub(super) fn console_action(
+    step: &mut Step<'_>,
+    actor: &str,
+    subject: &str,
+    command: &str,
+) -> Applied {
+    step.event(EventKind::ConsoleAction, Note::by(actor, subject, command));
+    Applied::Done
 }
 
 fn bounded(mut text: String) -> String {

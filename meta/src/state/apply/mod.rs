@@ -154,6 +154,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::SetKeys(wanted) => keys::set(step, wanted),
         Command::PublishRevocations(args) => revocations::publish(step, args),
         Command::Certificates(op) => certificates::apply(step, op),
+        Command::RecordConsoleAction { actor, subject, command } => {
+            Ok(events::console_action(step, actor, subject, command))
+        }
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Job(op) => job::apply(step, op),

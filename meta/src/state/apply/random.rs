@@ -191,6 +191,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (server.clone(), 0_u8..7).prop_map(|(id, kind)| Step::Fixed(host_command(id, kind))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
         1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
+        1 => name().prop_map(|subject| Step::Fixed(Command::RecordConsoleAction { actor: String::new(), subject, command: String::new() })),
         1 => name().prop_map(|volume| Step::Fixed(Command::Migration(migration::Op::Unpin { volume, actor: String::new() }))),
         5 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(erasure_command(name, kind))),
         24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())

@@ -1,5 +1,6 @@
 // The planner's decisions, and what each of them gained.
 
+import { actionButton, actionColumn, buttons } from "../actions/buttons.js";
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
 import { bytes, duration, latency, MISSING, measure, number, percent, plural, servers, time } from "../format.js";
@@ -85,6 +86,15 @@ const totals = ({ total }) =>
     ),
   });
 
+/** @type {(decision: Decision) => Content} */
+function verdictButtons({ id, volume, state }) {
+  const fixed = { volume, id: `${id}` };
+  return [
+    state === "pending" && actionButton("Approve", "decision-approve", { fixed }, "primary"),
+    /^(pending|started)$/.test(state) && actionButton("Veto", "decision-veto", { fixed }),
+  ];
+}
+
 /** @type {(decisions: Decision[]) => Content} */
 const decisionList = (decisions) => [
   localList(decisions, {
@@ -107,6 +117,7 @@ const decisionList = (decisions) => [
       textColumn("Reason", (one) => `${one.reason} ${one.action}`),
       textColumn("Move", move),
       textColumn("State", progress, stateBadge),
+      ...actionColumn((/** @type {Decision} */ one) => one.state === "pending" && verdictButtons(one)),
       changeColumn("p99 before → after", "p99Seconds", latency),
       changeColumn("Load before → after", "utilization", percent),
       figureColumn(
@@ -240,5 +251,8 @@ export function decision(summary, id) {
         /^(pending|started)$/.test(one.state) && command("decision veto", [one.id]),
     }),
   ]);
-  return [heading(`Decision ${id}`, reading.value && stateBadge(reading.value)), details];
+  return [
+    heading(`Decision ${id}`, reading.value && [stateBadge(reading.value), buttons(verdictButtons(reading.value))]),
+    details,
+  ];
 }

@@ -1,5 +1,6 @@
 // Running jobs, and migrations.
 
+import { actionButton, actionColumn } from "../actions/buttons.js";
 import { command } from "../command.js";
 import { bytes, MISSING, number, servers, time } from "../format.js";
 import { figureColumn, localList, textColumn } from "../list.js";
@@ -28,6 +29,7 @@ export function jobList(brief) {
     { title: "Started", sort: "started", key: (job) => job.started, cell: (job) => time(job.started) },
     { ...textColumn("Detail", (job) => job.detail), style: "prose" },
     { title: "To cancel", cell: (job) => command("job cancel", [job.id]) },
+    ...actionColumn((/** @type {Job} */ { id }) => actionButton("Cancel", "job-cancel", { fixed: { id } })),
   ];
   const options = brief ? { brief, limit: 6, columns: columns.slice(0, 4) } : { columns };
   return loaded(read("jobs"), ({ items }) =>

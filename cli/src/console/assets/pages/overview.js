@@ -1,5 +1,6 @@
 // The first page: problems, load, capacity, jobs, standbys and recent events.
 
+import { loginButton } from "../actions/login.js";
 import { bytes, MISSING, number, percent, plural } from "../format.js";
 import { withHosts } from "../hosts.js";
 import { localList, remoteList, textColumn } from "../list.js";
@@ -12,7 +13,7 @@ import { findingList } from "./health.js";
 import { jobList } from "./jobs.js";
 import { standbyList } from "./programs.js";
 import { addServer, spaceColumn, spaceOf } from "./servers.js";
-import { BRIEF_COLUMNS, createVolume } from "./volumes.js";
+import { BRIEF_COLUMNS, createButton, createVolume } from "./volumes.js";
 
 const ROWS = 5;
 
@@ -81,6 +82,13 @@ export function overview(summary) {
     totals(summary),
     summary.servers === 0 &&
       panel("Get started", undefined, empty("Start a chunkserver to give the cluster space.", addServer())),
+    summary.servers > 0 &&
+      summary.volumes === 0 &&
+      panel(
+        "Get started",
+        undefined,
+        empty("Create a volume, and then protect it with a policy.", createButton() ?? loginButton("Log in to begin")),
+      ),
     summary.groups.length > 0 && panel("Problems", more("#health", "All problems"), findingList(summary.groups, 1)),
     loadPanel(summary, "cluster", undefined, { now: summary.load }),
     columns(

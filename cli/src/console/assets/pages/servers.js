@@ -1,5 +1,6 @@
 // Hosts, chunkservers and meta nodes.
 
+import { actionButton, actionColumn } from "../actions/buttons.js";
 import { actions, command } from "../command.js";
 import { bytes, MISSING, number, percent, place } from "../format.js";
 import { withHosts } from "../hosts.js";
@@ -97,6 +98,12 @@ function memberList({ groups }, members) {
   });
 }
 
+/** @type {(host: Host) => Content} */
+const maintenanceButton = ({ name, mode }) => [
+  mode === "in-service" && actionButton("Start maintenance", "host-maintenance-start", { fixed: { host: name } }),
+  mode === "maintenance" && actionButton("End maintenance", "host-maintenance-end", { fixed: { host: name } }),
+];
+
 /** @type {(hosts: Host[]) => Content} */
 const hostList = (hosts) =>
   localList(hosts, {
@@ -116,6 +123,7 @@ const hostList = (hosts) =>
       textColumn("Roles", (host) => host.roles.join(", ")),
       textColumn("Address", (host) => host.addresses.join(", ") || MISSING),
       figureColumn("Attachments", (host) => host.attachments),
+      ...actionColumn(maintenanceButton),
     ],
   });
 

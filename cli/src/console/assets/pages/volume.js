@@ -1,5 +1,6 @@
 // One volume: its health, load, placement, snapshots and backups.
 
+import { actionButton, buttons } from "../actions/buttons.js";
 import { legend, timeChart } from "../chart.js";
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
@@ -22,12 +23,14 @@ import {
   serverLink,
   tiles,
   toned,
-  volumeLink,
 } from "../widgets.js";
+import { backupPanels } from "./backups.js";
 import { eventList } from "./events.js";
 import { findingList, healthBadge } from "./health.js";
 import { migrationList } from "./jobs.js";
+import { protection } from "./policies.js";
 import { objective } from "./programs.js";
+import { snapshotButton, snapshotPanel } from "./snapshots.js";
 import { lastBackup, replicas } from "./volumes.js";
 
 const HEAT_LEVELS = 5;
@@ -129,36 +132,16 @@ function settings({ volume, slo }) {
   });
 }
 
-/** @type {(name: string, snapshots: Snapshot[]) => Content} */
-const snapshotList = (name, snapshots) =>
-  localList(snapshots, {
-    id: "snapshots",
-    order: "-taken",
-    limit: 10,
-    empty: "The volume has no snapshots, and so no clones.",
-    columns: [
-      { ...textColumn("Snapshot", (one) => one.name), style: "name" },
-      { title: "Taken", sort: "taken", key: (one) => Date.parse(one.created), cell: (one) => time(one.created) },
-      textColumn(
-        "State",
-        (one) => one.state,
-        (one) => badge(one.state === "ready" ? "good" : "warning", one.state),
-      ),
-      textColumn("By", (one) => (one.scheduled ? "schedule" : "request")),
-      {
-        ...textColumn(
-          "Clones",
-          (one) => one.clones.join(" "),
-          ({ clones }) =>
-            clones.length > 0
-              ? [joined(clones.slice(0, 10).map(volumeLink)), clones.length > 10 && ` and ${clones.length - 10} more`]
-              : toned("muted", "none"),
-        ),
-        style: "prose",
-      },
-      { title: "To clone", cell: (one) => command("snapshot clone", [`${name}@${one.name}`, "NAME"]) },
-    ],
-  });
+/** @type {(detail: VolumeDetail) => Content} */
+function volumeButtons({ volume, limitsForm }) {
+  const fixed = { volume: volume.name };
+  return buttons(
+    snapshotButton(volume.name),
+    actionButton("Grow", "volume-resize", { fixed }),
+    actionButton("Set limits", "volume-set", { fixed, current: limitsForm }),
+    actionButton("Delete", "volume-delete", { fixed, next: { page: "volumes" } }, "danger"),
+  );
+}
 
 /**
  * Plots measured IOPS with the forecast and its band.
@@ -247,6 +230,7 @@ const commands = ({ name, parent, pin }) =>
     Grow: command("volume resize", [name, "SIZE"]),
     "Take a snapshot": command("snapshot create", [`${name}@NAME`]),
     "Schedule snapshots": command("snapshot schedule set", [name], { every: "1h", keep: "24" }),
+    "Clone a snapshot": command("snapshot clone", [`${name}@NAME`, "CLONE"]),
     "Roll back": command("snapshot rollback", [`${name}@NAME`]),
     "Back up": command("backup create", [name], { repo: "LOCATION" }),
     "Limit its IOPS": command("volume set", [name], { "iops-limit": "IOPS" }),
@@ -274,9 +258,9 @@ export function volume(summary, name) {
     const marks = migrations.map(({ id, startedMs }) => ({ timeMs: startedMs, text: `migration ${id}` }));
     const scheduled = schedule
       ? `every ${duration(schedule.everyMs)}, keeping ${schedule.keep}`
-      : schedule === null && "no schedule";
+      : schedule === null && (read("policies", { name }).value?.items.length ? "by policy" : "no schedule");
     return [
-      heading(name, healthBadge(row)),
+      heading(name, healthBadge(row), volumeButtons(detail)),
       tiles({
         Used: figure(bytes(row.usedBytes), `of ${bytes(row.sizeBytes)}, per replica with snapshots`),
         Replicas: figure(
@@ -291,17 +275,15 @@ export function volume(summary, name) {
         "Last backup": figure(lastBackup(row), backupNote(row)),
       }),
       groups.length > 0 && panel("Problems", undefined, findingList(groups, 1)),
+      protection(name),
       loadPanel(summary, "volume", name, { now: row.load, limits: detail.volume.limits, slo: detail.slo, marks }),
       columns(
         "placement",
         panel("Replicas", undefined, placement(detail)),
         panel("Settings", undefined, settings(detail)),
       ),
-      panel(
-        "Snapshots and clones",
-        undefined,
-        loaded(read("snapshots", { name }), ({ items }) => snapshotList(name, items)),
-      ),
+      snapshotPanel(detail.volume),
+      backupPanels(name),
       panel(
         "Forecast",
         undefined,

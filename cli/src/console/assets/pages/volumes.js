@@ -1,7 +1,8 @@
 // The list of volumes.
 
+import { actionButton, actionColumn, buttons } from "../actions/buttons.js";
 import { actions, command } from "../command.js";
-import { bytes, duration, MISSING, number, percent, plural } from "../format.js";
+import { bytes, duration, MISSING, number, percent, plural, time } from "../format.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns } from "../load.js";
 import { setting, withSettings } from "../route.js";
@@ -69,6 +70,40 @@ export const COLUMNS = [
 
 export const createVolume = () => command("volume create", ["NAME"], { size: "10G" });
 
+export const createButton = () =>
+  actionButton(
+    "Create volume",
+    "volume-create",
+    { suggested: { size: "10GiB" }, next: { page: "volumes", field: "name" } },
+    "primary",
+  );
+
+/** @type {(volume: DeletedVolume) => Content} */
+function trashButtons({ name, id }) {
+  const fixed = { volume: name, id: `v${id}` };
+  return [
+    actionButton("Restore", "volume-trash-restore", { fixed }),
+    actionButton("Destroy", "volume-trash-purge", { fixed }, "danger"),
+  ];
+}
+
+/** @type {(deleted: DeletedVolume[]) => Content} */
+const trashList = (deleted) =>
+  localList(deleted, {
+    id: "trash",
+    order: "-deleted",
+    limit: 10,
+    empty: "The trash is empty.",
+    columns: [
+      { ...textColumn("Name", (row) => row.name), style: "name" },
+      textColumn("Id", (row) => `v${row.id}`),
+      figureColumn("Size", (row) => row.sizeBytes, bytes),
+      { title: "Deleted", sort: "deleted", key: (row) => Date.parse(row.deleted), cell: (row) => time(row.deleted) },
+      { title: "Kept until", cell: (row) => time(row.purge) },
+      ...actionColumn(trashButtons),
+    ],
+  });
+
 /** @type {(quota: Quota) => number} */
 const share = ({ provisionedBytes, limitBytes }) => (limitBytes > 0 ? provisionedBytes / limitBytes : 1);
 
@@ -115,9 +150,11 @@ export function volumes(summary) {
     },
   );
   const quotas = read("quotas").value?.items ?? [];
+  const deleted = read("trash").value?.items ?? [];
   return [
-    heading("Volumes"),
+    heading("Volumes", buttons(createButton())),
     panel("All volumes", toned("muted", plural(summary.volumes, "volume")), list),
+    deleted.length > 0 && panel("Trash", undefined, trashList(deleted)),
     quotas.length > 0 && panel("Quotas", undefined, quotaList(quotas)),
     actions({ "Create a volume": createVolume(), "List deleted volumes": command("volume trash list") }),
   ];

@@ -1,0 +1,126 @@
+// The form of any action: it shows the command, runs it and reports the result.
+
+import { Disconnected, post } from "../api.js";
+import { commandText } from "../command.js";
+import { element } from "../dom.js";
+import { address } from "../route.js";
+import { refresh } from "../store.js";
+import { destroys, findAction } from "./buttons.js";
+import { closeButton, dialog, notify, showDialog } from "./dialog.js";
+import { drawFields, readFields } from "./fields.js";
+
+const PREVIEW_DELAY_MS = 100;
+const UNKNOWN = "The action may still take effect; see Jobs and Events before you repeat it.";
+
+/** @type {(action: Action, values: Values, report: (text: string) => void) => Promise<Outcome>} */
+async function execute({ id }, values, report) {
+  let command = "";
+  try {
+    const started = await post(`start/${id}`, values);
+    command = started.command;
+    for (;;) {
+      const progress = await post(`await/${started.run}`);
+      if (progress.succeeded !== null) return { ...progress, command };
+      report(progress.stderr);
+    }
+  } catch (error) {
+    const isUnknown = command !== "" || error instanceof Disconnected;
+    const stderr = `error: ${/** @type {Error} */ (error).message}\n${isUnknown ? UNKNOWN : ""}`;
+    return { succeeded: false, command, stdout: "", stderr };
+  }
+}
+
+class ActionForm {
+  #action;
+  #preset;
+  #command = commandText("");
+  #result = element("pre", { role: "alert" });
+  #close = closeButton("Close");
+  #submit;
+  #form;
+  #previewTimer = 0;
+  #isRunning = false;
+
+  /** @param {Action} action @param {Preset} preset */
+  constructor(action, preset) {
+    this.#action = action;
+    this.#preset = preset;
+    const style = `button primary ${destroys(action) ? "danger" : ""}`;
+    this.#submit = element("button", { type: "submit", class: style }, action.title);
+    const content = [
+      drawFields(action, preset),
+      element("div", {}, element("div", { class: "note" }, "Equivalent command"), this.#command),
+      this.#result,
+      element("div", { class: "buttons" }, this.#close, this.#submit),
+    ];
+    this.#form = /** @type {HTMLFormElement} */ (element("form", { class: "stack" }, content));
+    this.#form.addEventListener("input", () => this.#preview());
+    this.#form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      if (!this.#isRunning) this.#run();
+    });
+  }
+
+  show() {
+    showDialog(this.#action.title, element("p", { class: "muted" }, this.#action.note), this.#form);
+    if (document.activeElement instanceof HTMLInputElement) document.activeElement.select();
+    this.#preview();
+  }
+
+  #preview() {
+    const values = readFields(this.#action, this.#preset, this.#form);
+    this.#form.querySelector(".confirmation input")?.toggleAttribute("disabled", Boolean(values["dry-run"]));
+    this.#submit.textContent = values["dry-run"] ? "Start dry run" : this.#action.title;
+    clearTimeout(this.#previewTimer);
+    const timer = setTimeout(async () => {
+      const { command } = await post(`preview/${this.#action.id}`, values).catch(() => ({ command: "" }));
+      // An answer for earlier values may arrive late.
+      if (timer === this.#previewTimer) this.#command.firstElementChild?.replaceChildren(command);
+    }, PREVIEW_DELAY_MS);
+    this.#previewTimer = timer;
+  }
+
+  /** @type {(tone: string, text: string) => void} */
+  #report(tone, text) {
+    if (this.#result.textContent === text.trim()) return;
+    this.#result.className = tone;
+    this.#result.textContent = text.trim();
+    this.#submit.scrollIntoView({ block: "nearest" });
+  }
+
+  /** The button keeps the focus, which a disabled one would lose. @param {boolean} isRunning */
+  #setRunning(isRunning) {
+    this.#isRunning = isRunning;
+    this.#submit.ariaDisabled = `${isRunning}`;
+    this.#close.textContent = isRunning ? "Continue in background" : "Close";
+  }
+
+  async #run() {
+    const values = readFields(this.#action, this.#preset, this.#form);
+    const progress = (/** @type {string} */ text) => this.#report("muted", `Running…\n${text}`);
+    this.#setRunning(true);
+    progress("");
+    const { succeeded, command, stdout, stderr } = await execute(this.#action, values, progress);
+    this.#setRunning(false);
+    refresh();
+
+    const isShown = dialog.open && this.#form.isConnected;
+    if (isShown && (!succeeded || values["dry-run"])) {
+      return this.#report(succeeded ? "" : "bad", `${stdout}${stderr}` || "The command was killed.");
+    }
+    if (isShown) {
+      dialog.close();
+      const { page, field } = this.#preset.next ?? {};
+      // The name of a group is a pattern.
+      if (page) location.hash = field && !values.group ? address(page, values[field]) : page;
+    }
+    const tone = !succeeded ? "bad" : /^warning:/m.test(stderr) ? "warning" : "good";
+    notify(tone, `${succeeded ? "Done" : "Failed"}: ${this.#action.title}`, `${command}\n${stderr}`.trim());
+  }
+}
+
+/** Opens the form of an action's button. @param {HTMLElement} button */
+export function openForm({ dataset }) {
+  const action = findAction(dataset.action);
+  if (action) new ActionForm(action, JSON.parse(dataset.preset ?? "{}")).show();
+}

@@ -1,0 +1,53 @@
+//! The backup repositories among which a browser may choose. It can never name a path or a server of its own.
+
+use std::collections::BTreeSet;
+
+use tidewater_client::{Cluster, MetaCode};
+use tidewater_proto::rpc;
+
+use crate::failure::{Code, Failure};
+
+pub(super) const VARIABLE: &str = "TIDEWATER_BACKUP_REPO";
+
+/// The addresses of the repositories that the console was started with.
+pub(super) struct Repositories(BTreeSet<String>);
+
+impl Repositories {
+    pub(super) fn new(locations: &[String]) -> Result<Self, Failure> {
+        let address = |location: &String| tidewater_backup::Location::new(location, None).address();
+        let mut addresses = locations.iter().map(address).collect::<Result<BTreeSet<_>, _>>()?;
+        // The variable may be meant for other commands, so an invalid one does not stop the console.
+        addresses.extend(std::env::var(VARIABLE).ok().and_then(|location| address(&location).ok()));
+        Ok(Self(addresses))
+    }
+
+    /// Includes the repositories of policies, which only the CLI can introduce.
+    pub(super) async fn all(&self, cluster: &Cluster) -> Result<BTreeSet<String>, Failure> {
+        let policies = match cluster.list_policies(rpc::ListPoliciesRequest::default()).await {
+            Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
+            reply => reply?.policies,
+        };
+        let named = policies.into_iter().filter_map(|policy| Some(policy.settings?.repository));
+        Ok(named.filter(|address| !address.is_empty()).chain(self.0.clone()).collect())
+    }
+
+    pub(super) async fn check(&self, cluster: &Cluster, address: &str) -> Result<(), Failure> {
+        if self.0.contains(address) || self.all(cluster).await?.contains(address) {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Usage, format!("the console may not use repository {address:?}"))
+            .hint(
+                "start it with --repo LOCATION, or run `tidewater policy set NAME --repo LOCATION`",
+            ))
+    }
+}
+
+/// The options, with their values, that select the repository at `address`.
+pub(super) fn options(address: &str) -> Vec<(&'static str, &str)> {
+    match address.rsplit_once(" at ") {
+        Some((bucket, server)) if bucket.starts_with("s3://") && server.contains("://") => {
+            vec![("repo", bucket), ("s3-endpoint", server)]
+        }
+        _ => vec![("repo", address)],
+    }
+}
