@@ -22,6 +22,10 @@ pub(crate) enum Failure {
     NotLeader { leader: Option<String> },
     #[error("no quorum within {limit_ms} ms; the request may still take effect")]
     NoQuorum { limit_ms: u64 },
+    #[error(
+        "no quorum: the leader cannot reach a majority of the meta nodes; `tidewater health` shows which are down"
+    )]
+    NoMajority,
     #[error("raft: {0}")]
     Raft(String),
     #[error("timed out after {limit_ms} ms waiting for {what}; the operation continues")]
@@ -90,9 +94,11 @@ impl Failure {
 
     fn code(&self) -> Code {
         match self {
-            Self::NotLeader { .. } | Self::NoQuorum { .. } | Self::Raft(_) | Self::Stopping => {
-                Code::Unavailable
-            }
+            Self::NotLeader { .. }
+            | Self::NoQuorum { .. }
+            | Self::NoMajority
+            | Self::Raft(_)
+            | Self::Stopping => Code::Unavailable,
             // Clients retry on this code.
             Self::Waiting { .. }
             | Self::AwaitingOnlyReplica { .. }

@@ -73,7 +73,8 @@ fn is_in_progress(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -
 fn read_failure(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> Failure {
     match error {
         RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => not_leader(forward),
-        other => Failure::Raft(other.to_string()),
+        RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Failure::NoMajority,
+        RaftError::Fatal(other) => Failure::Raft(other.to_string()),
     }
 }
 
@@ -350,5 +351,20 @@ impl Consensus {
             }
         });
         found.await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::errors::QuorumNotEnough;
+
+    use super::*;
+
+    #[test]
+    fn a_lost_quorum_is_reported_without_debug_text() {
+        let error = QuorumNotEnough { cluster: "{voters:[{1:BasicNode".into(), got: [1].into() };
+        let status = tonic::Status::from(read_failure(RaftError::APIError(error.into())));
+        assert_eq!(status.code(), tonic::Code::Unavailable);
+        assert!(!status.message().contains('{'), "{status}");
     }
 }
