@@ -175,6 +175,18 @@ fn downloaded_and_exported_images_are_unpacked_and_converted() {
 }
 
 #[test]
+fn format_raw_keeps_compressed_bytes_and_warns_about_the_suffix() {
+    let Some(site) = Site::start() else { return };
+    site.shell
+        .run("echo data | gzip >a.raw.gz; tidewater volume import a.raw.gz a --format raw 2>out");
+    assert!(site.output().contains("omit --format"), "{}", site.output());
+    site.shell
+        .run("tidewater volume export a - >copy; cmp -n $(stat -c %s a.raw.gz) a.raw.gz copy");
+    site.shell.run("tidewater volume import copy b --format raw 2>out");
+    assert!(!site.output().contains("warning"), "{}", site.output());
+}
+
+#[test]
 fn damaged_circular_ambiguous_and_busy_images_are_refused() {
     let Some(site) = Site::start() else { return };
     site.shell.run(

@@ -73,6 +73,12 @@ pub(super) fn unpack(
     mut disk: Option<&str>,
 ) -> Result<Unpacked, Failure> {
     let unreadable = |error| file_failure("read", path, &error);
+    if stated == Some(Format::Raw) && without_compression(path) != path {
+        eprintln!(
+            "warning: {} is named like a compressed file, but --format raw imports its bytes unchanged; omit --format to decompress it",
+            path.display()
+        );
+    }
     let mut name = path.to_owned();
     let mut layers = 0;
     // Each iteration removes one layer.
