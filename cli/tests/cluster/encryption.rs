@@ -191,10 +191,12 @@ fn the_guide_runs_and_a_program_unlocks_only_its_own_volume() {
     }
     let site = Site::start(three_servers(SEGMENT_BYTES));
     let shell = site.shell();
-    let data = text(1, 8192);
+    // The recipe must copy a volume unchanged even if its data looks like a gzip file.
+    let mut data = text(1, 8192);
+    data[..3].copy_from_slice(b"\x1f\x8b\x08");
     fs::write(site.home.path().join("image"), &data).expect("written");
     fs::write(site.home.path().join("recovery.txt"), "correct horse\n").expect("written");
-    site.ok("volume import ./image prod/db-01");
+    site.ok("volume import ./image prod/db-01 --format raw");
     for command in GUIDE.into_iter().flat_map(section) {
         shell.run(&command.replace("/etc/tidewater/keys", "keys"));
     }

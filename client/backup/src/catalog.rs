@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
+use tidewater_proto::rpc;
 
 use crate::{
     Backup, CONCURRENCY, Error, ErrorKind, Repository,
@@ -74,6 +75,20 @@ impl Catalog {
         let volumes: BTreeSet<VolumeKey<'_>> =
             self.ever_named(name).into_iter().map(Backup::volume_key).collect();
         self.backups.iter().filter(|b| volumes.contains(&b.volume_key())).cloned().collect()
+    }
+
+    /// The key slots that should open `backup`: those that its volume had when it was last backed up. Returns `None`
+    /// if the volume is not encrypted. Clones share the master key but may belong to others, so theirs do not count.
+    pub fn newest_slots(&self, backup: &Backup) -> Option<rpc::KeySlots> {
+        let own = backup.manifest.source.keys.as_ref()?;
+        let related = self.backups.iter().filter(|other| {
+            let keys = other.manifest.source.keys.as_ref();
+            other.volume_key() == backup.volume_key()
+                && keys.is_some_and(|keys| keys.master_id == own.master_id)
+        });
+        // A backup has the slots of the time of its creation, even if its snapshot is older.
+        let manifests = related.chain([backup]).map(|one| &one.manifest);
+        manifests.max_by_key(|one| (one.generation, one.sequence))?.source.keys.clone()
     }
 
     /// Chooses the newest backup among the volumes called `name`, if their backups can be ordered.

@@ -5,6 +5,7 @@ pub(super) mod create;
 mod destination;
 mod key;
 mod restore;
+pub(crate) mod slots;
 pub(super) mod tracking;
 mod view;
 

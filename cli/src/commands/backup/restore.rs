@@ -8,7 +8,7 @@ use tidewater_client::{Cluster, Volume, keys::Encryption, rpc};
 use tokio::sync::Barrier;
 use tokio_util::sync::CancellationToken;
 
-use super::{Location, view::RestoreView, watcher};
+use super::{Location, slots, view::RestoreView, watcher};
 use crate::{
     commands::{Context, new_volume},
     failure::{Code, Failure},
@@ -28,6 +28,9 @@ pub(crate) struct Args {
     /// Replicas per segment [default: as the original volume]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
     replicas: Option<u32>,
+    /// Give an encrypted volume the keys that it had at this backup, instead of those at its latest backup
+    #[arg(long)]
+    original_keys: bool,
     #[command(flatten)]
     location: Location,
 }
@@ -55,7 +58,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for other in others {
         eprintln!("note: restoring {backup}, not {other}, which has had the same name");
     }
-    let backups = if args.group {
+    let mut backups = if args.group {
         repository.catalog().await?.group_of(&backup)?
     } else {
         if !backup.manifest.source.group.is_empty() {
@@ -65,6 +68,9 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     };
     for backup in &backups {
         new_volume::check_free(&context.cluster, &args.request(&backup.manifest).name).await?;
+    }
+    if !args.original_keys {
+        slots::use_newest(&repository, &mut backups).await?;
     }
     let warn =
         |error| eprintln!("warning: a prune could remove the backup during this restore: {error}");

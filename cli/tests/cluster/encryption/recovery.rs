@@ -37,7 +37,10 @@ fn backups_and_standbys_hold_ciphertext_and_the_keys_of_their_time() {
     a.rotate("v");
     a.ok(&format!("backup create v {repo}"));
     b.ok(&format!("backup restore {id} old {repo}"));
-    b.assert_holds("old", 0, &original);
+    b.assert_holds("old", 1, &original);
+    b.refuses("volume key list old --key-file ./a.key", USAGE, "wrong key file");
+    b.ok(&format!("backup restore {id} original --original-keys {repo}"));
+    b.assert_holds("original", 0, &original);
     b.ok(&format!("standby update {repo}"));
     b.ok("standby promote v");
     b.refuses("volume key list v --key-file ./a.key", USAGE, "wrong key file");
