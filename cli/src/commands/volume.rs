@@ -470,8 +470,10 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
         }
         TrashVerb::Purge { id: VolumeArg(id), confirmation } => {
             let volume = in_trash(context, id).await?;
+            let is_retired = super::template::restored_name(&volume) != volume.name;
+            let others = if is_retired { " and any retired templates cloned from it" } else { "" };
             let question = format!(
-                "Destroy volume {} (v{id}, {}, {}) permanently?",
+                "Destroy volume {} (v{id}, {}, {}){others} permanently?",
                 volume.name,
                 ByteSize(volume.size_bytes),
                 counted(volume.segments, "placed segment")

@@ -37,7 +37,16 @@ impl TrashExpiry {
         self.timers.retain(|id, _| state.index.trashed.contains(id));
         let stay = |&id| Some((id, state.volumes.get(&id)?.trashed?));
         let stays = state.index.trashed.iter().filter_map(stay);
-        stays.filter_map(|(id, stay)| self.age(id, &stay, world.now)).collect()
+        // A template waits for the clones that are in the trash with it.
+        let must_wait = |command: &Command| match *command {
+            Command::PurgeVolume { id, .. } => {
+                state.is_chained_template(id)
+                    && !state.clone_names(|parent| parent.volume == id).is_empty()
+            }
+            _ => false,
+        };
+        let due = stays.filter_map(|(id, stay)| self.age(id, &stay, world.now));
+        due.filter(|command| !must_wait(command)).collect()
     }
 
     fn age(&mut self, id: VolumeId, stay: &Trashed, now: Millis) -> Option<Command> {

@@ -10,6 +10,7 @@ use tidewater_proto::{
     reason::Reason,
     rpc,
     snapshot::{Cut, Origin, SnapshotSet},
+    template::former_name,
 };
 
 use super::{
@@ -356,6 +357,12 @@ impl State {
         let name = self.snapshots.rows.get(&key).map(|row| row.name.clone());
         let volume = volume.unwrap_or_else(|| key.volume.to_string());
         format!("{volume}@{}", name.unwrap_or_else(|| key.id.to_string()))
+    }
+
+    /// Whether the volume is a retired template that may be in the trash together with its retired parent and clones.
+    pub(crate) fn is_chained_template(&self, id: VolumeId) -> bool {
+        self.feature_level() >= tidewater_proto::feature_level::RELEASE_0_4
+            && former_name(self.volume_name(id), id).is_some()
     }
 
     /// Names of the clones whose parent satisfies `is_parent`, including those in the trash.

@@ -32,6 +32,7 @@ pub(crate) mod sets;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
 pub(crate) mod standby;
+mod templates;
 pub(crate) mod tiering;
 mod volumes;
 

@@ -8,7 +8,7 @@ use tidewater_proto::{
 
 use super::{
     Step, erasure, events::Note, failover, keys, migration, predict, quota, sets, snapshot,
-    standby::guards,
+    standby::guards, templates,
 };
 use crate::state::{
     State,
@@ -170,7 +170,7 @@ pub(super) fn rename(step: &mut Step<'_>, name: &str, to: &str) -> Outcome {
 pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
     let mut volume = named(step.state, name)?;
     let id = volume.id;
-    snapshot::check_no_clones_of(step.state, &volume)?;
+    templates::dead_descendants(step.state, &volume)?;
     failover::check_delete(step.state, id)?;
     if let Some(held) = step.state.attachments_of(id).next() {
         return Err(super::attachments::held_by(held));
@@ -228,6 +228,7 @@ pub(super) fn restore(step: &mut Step<'_>, id: VolumeId, name: &str) -> Outcome 
         name.clone_into(&mut volume.name);
     }
     check_free_name(step.state, &volume.name)?;
+    templates::check_restore(step.state, id)?;
     volume.trashed = None;
     quota::check_change(step.state, &volume)?;
     step.state.index.trashed.remove(&id);
@@ -246,6 +247,12 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
         }
         None => (trashed(step.state, id)?, "operator", "asked to purge"),
     };
+    // Only an operator may shorten the time that the later generations have in the trash.
+    if deletion.is_none() {
+        for descendant in templates::dead_descendants(step.state, &volume)? {
+            purge(step, descendant, None)?;
+        }
+    }
     // After a restore, a volume in the trash can turn out to have clones.
     snapshot::check_no_clones_of(step.state, &volume)?;
     snapshot::forget_volume(step, id);
