@@ -12,6 +12,7 @@
 //! | `health` | failure and slowness detection | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
 //! | `diagnosis` | health findings, and the safety of an outage | no |
+//! | `narrative` | events as sentences, for the console and the CLI | no |
 //! | `reports` | what chunkservers and clients have reported to this node | no |
 //! | `consensus` | proposals, linearizable reads and their errors | yes |
 //! | `issuer` | the issuing key, and signing certificates and revocation lists | yes |
@@ -30,6 +31,8 @@ mod environment;
 mod health;
 mod issuer;
 mod leader;
+#[doc(hidden)]
+pub mod narrative;
 mod node;
 mod predictor;
 mod raft;

@@ -118,6 +118,8 @@ interface Group {
   severity: string;
   total: number;
   findings: Finding[];
+  /** One for each volume. The subject is that of its first finding. */
+  summaries?: (Finding & { label: string; count: number })[];
 }
 interface CommandFinding extends Finding {
   code: string;
@@ -270,6 +272,7 @@ interface AuditEvent {
   actor: string;
   reason: string;
   detail: string;
+  message: string | null;
 }
 interface Quota {
   prefix: string | null;

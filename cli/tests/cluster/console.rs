@@ -286,7 +286,7 @@ fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
     let without_service = "(real => window.fetch = (url, options) => /api\\/(summary|.*-page|.*-detail)/.test(url) \
          ? Promise.resolve(new Response('{}', { status: 501 })) : real(url, options))(fetch), true";
     for is_older in [false, true] {
-        session.visit("events", &["volume-created"]);
+        session.visit("events", &["volume-created", "of 60MiB with 1 replica."]);
         if is_older {
             browser.evaluate(without_service);
             browser.await_text("#banner", &["earlier release"]);

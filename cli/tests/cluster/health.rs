@@ -100,7 +100,7 @@ fn outage_is_an_error_with_exact_totals_and_a_short_list() {
     assert_eq!((items.len(), &items[100]["omitted"]), (102, &json!(21)), "{health:#}");
     assert_eq!((&items[0]["subject"], &items[0]["severity"]), (&json!("big#0"), &json!("error")));
     let table = tidewater(&["health", "--endpoint", &cluster.endpoints()[0]]).expect_code(6).stdout;
-    assert!(table.contains("120 times") && table.contains("last#0"), "{table}");
+    assert!(table.contains("120 segments are affected") && table.contains("last#0"), "{table}");
     assert_eq!(table.matches("SEGMENT_INACTIVE").count(), 2, "one row per volume: {table}");
     let status = ok(&cluster, "status");
     assert_eq!((&status["segmentsInactive"], &status["findings"]), (&json!(121), &json!(122)));

@@ -174,7 +174,7 @@ fn a_host_of_three_is_maintained_and_another_is_replaced_under_its_name() {
     }
     assert_eq!(site.host("h3"), Value::Null);
     assert_eq!(site.json("status")["metaNodes"], 2);
-    site.await_line("tidewater event list", "server-removed *s3 (h3)");
+    site.await_line("tidewater event list", "Removed chunkserver s3 (h3)");
     site.reinstall(2);
     site.assert_intact(2);
     assert_eq!(site.json("node show h3")["id"], 4);

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, thread::sleep, time::Duration};
 use tidewater_cli::harness::{ClusterSpec, Daemon};
 use tidewater_proto::rpc;
 
-use crate::scene::{HEAL_LIMIT, Scene, three_servers};
+use crate::{
+    binary::tidewater,
+    scene::{HEAL_LIMIT, Scene, three_servers},
+};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 const SEGMENTS: u64 = 180;
@@ -74,6 +77,11 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     let summaries = events.iter().filter(|event| event.subject.ends_with(" segments"));
     let kinds: BTreeSet<_> = summaries.map(|event| event.kind.as_str()).collect();
     assert!(kinds.contains("member-promoted"), "summarised: {kinds:?}");
+    let table = tidewater(&["event", "list", "--endpoint", &scene.cluster.endpoints()[0]])
+        .expect_code(0)
+        .stdout;
+    let repairs = table.lines().filter(|row| row.contains("a server returned"));
+    assert_eq!(repairs.count(), 1, "the repair is one row: {table}");
 
     // A hung server keeps its connections open.
     sleep(IDLE);

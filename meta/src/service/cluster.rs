@@ -24,6 +24,7 @@ use super::{run_to_completion, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::witnesses,
+    narrative::VolumeNames,
     raft::TypeConfig,
     state::{
         State,
@@ -350,6 +351,7 @@ pub(super) async fn list_events(
     consensus.linearized().await?;
     let limit = if request.limit == 0 { EVENTS_DEFAULT } else { request.limit } as usize;
     let view = consensus.view();
+    let names = VolumeNames::new(&view.state);
     let mut events = Vec::new();
     let mut last = 0;
     let after = view.state.events.iter().filter(|(_, e)| e.revision > request.after_revision);
@@ -358,7 +360,7 @@ pub(super) async fn list_events(
             break;
         }
         last = row.revision;
-        events.push(super::wire::event(row));
+        events.push(super::wire::event(row, &names));
     }
     Ok(rpc::ListEventsReply { events })
 }

@@ -6,6 +6,7 @@ use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
     consensus::{Failure, Reply},
+    narrative::VolumeNames,
     state::{
         State,
         handover::Stage,
@@ -141,7 +142,7 @@ pub(super) fn program(name: &str, p: &ProgramRow) -> rpc::Program {
     }
 }
 
-pub(super) fn event(e: &EventRow) -> rpc::Event {
+pub(super) fn event(e: &EventRow, names: &VolumeNames<'_>) -> rpc::Event {
     rpc::Event {
         revision: e.revision,
         time_ms: e.time_ms,
@@ -150,7 +151,8 @@ pub(super) fn event(e: &EventRow) -> rpc::Event {
         reason: e.reason.clone(),
         subject: e.subject.clone(),
         detail: e.detail.clone(),
-        ..Default::default()
+        volume: names.of(e).unwrap_or_default().to_owned(),
+        message: String::new(),
     }
 }
 

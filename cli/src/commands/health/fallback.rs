@@ -20,7 +20,8 @@ pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::Findin
     let mut findings = check_meta_nodes(status).await;
     let message = match status.leader {
         None => {
-            "no meta leader; attached volumes keep working, but metadata cannot change".to_owned()
+            "there is no meta leader; attached volumes keep working, but metadata cannot change"
+                .to_owned()
         }
         Some(leader) => format!(
             "the last known leader, m{leader} at {}, does not answer; it has lost its majority or is overloaded, or \
@@ -88,7 +89,7 @@ async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
             Err(error) => format!("no response: {error}"),
         };
         let subject = format!("m{}", node.id);
-        let message = format!("at {}: {why}", node.address);
+        let message = format!("the meta node at {} is unavailable: {why}", node.address);
         findings.add(Finding::MetaNodeDown, &[], || (subject, message));
     }
     findings

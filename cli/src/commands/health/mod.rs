@@ -84,13 +84,20 @@ pub(crate) async fn check(
 }
 
 /// The subject and message that stand for `count` findings of one code and volume.
-fn summarise(rpc::Finding { subject, message }: &rpc::Finding, count: u64) -> (String, String) {
+pub(crate) fn summarise(
+    rpc::Finding { subject, message }: &rpc::Finding,
+    count: u64,
+) -> (String, String) {
     match subject.rsplit_once('#').filter(|(_, index)| index.parse::<u32>().is_ok()) {
         _ if count == 1 => (subject.clone(), message.clone()),
-        Some((volume, index)) => {
-            (volume.to_owned(), format!("{count} times, first in segment {index}: {message}"))
-        }
-        None => (subject.clone(), format!("{count} times, first: {message}")),
+        Some((volume, index)) => (
+            volume.to_owned(),
+            format!("{count} segments are affected; in segment {index}, {message}"),
+        ),
+        None => (
+            subject.clone(),
+            format!("the volume has {count} such problems; for example, {message}"),
+        ),
     }
 }
 

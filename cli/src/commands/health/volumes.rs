@@ -117,9 +117,16 @@ pub(in crate::commands) async fn show(
     let output = context.output;
     let health = fetch(context, &volume.name()).await?;
     let health = health.get(&volume.id);
+    let mut findings = health.map(|health| rows(&health.groups, output.format));
+    if let Some(rows) = findings.as_mut().filter(|rows| !rows.is_empty()) {
+        let names = super::HostNames::known_to(&context.cluster).await;
+        for row in rows {
+            row.name_hosts(&names, output.format);
+        }
+    }
     let view = View {
         snapshot_names: health.map(|health| health.snapshot_names.as_slice()),
-        findings: health.map(|health| rows(&health.groups, output.format)),
+        findings,
         ..View::new(volume, health)
     };
     output.one(&view)?;

@@ -122,6 +122,8 @@ pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result
         rpc::SearchEventsRequest { page: Some(request(parameters)), subject, combine: true };
     let reply = cluster.search_events(request).await?;
     let rows = reply.events.iter().map(|event| {
+        // A leader of an earlier release sends no message.
+        let message = (!event.message.is_empty()).then_some(&event.message);
         json!({
             "timeMs": event.time_ms,
             "kind": event.kind,
@@ -129,6 +131,7 @@ pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result
             "actor": event.actor,
             "reason": event.reason,
             "detail": event.detail,
+            "message": message,
         })
     });
     Ok(page(reply.position, rows))

@@ -13,7 +13,7 @@ use tidewater_proto::rpc;
 
 use super::{actions::ACTIONS, api::FAST};
 use crate::{
-    commands::{Context, HostNames, failover::program as supervised},
+    commands::{Context, HostNames, failover::program as supervised, health},
     failure::{Code, Failure},
 };
 
@@ -149,12 +149,20 @@ impl View {
 
 fn findings(groups: &[rpc::FindingGroup]) -> Value {
     let finding = |one: &rpc::Finding| json!({ "subject": one.subject, "message": one.message });
+    let summary = |all: &rpc::FindingSummary| {
+        let first = all.first.as_ref()?;
+        let (label, message) = health::summarise(first, all.count);
+        Some(
+            json!({ "subject": first.subject, "label": label, "message": message, "count": all.count }),
+        )
+    };
     let group = |group: &rpc::FindingGroup| {
         json!({
             "code": group.code,
             "severity": group.severity().label(),
             "total": group.total,
             "findings": group.findings.iter().map(finding).collect::<Value>(),
+            "summaries": group.summaries.iter().filter_map(summary).collect::<Value>(),
         })
     };
     groups.iter().map(group).collect()

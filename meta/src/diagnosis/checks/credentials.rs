@@ -57,7 +57,7 @@ fn lacking_revocations(all: &[&Reporter], published_hash: u64) -> Vec<Problem> {
                 Kind::Silent => "it has stopped reporting, so resume or stop it",
                 Kind::Server | Kind::Client => "if this lasts, check its log",
             };
-            format!("lacks the published revocation lists; {advice}")
+            format!("the process lacks the published revocation lists; {advice}")
         } else {
             let newest = newest.filter(|newest| {
                 *kind == Kind::Server && newest.tls.revoked_hash != tls.revoked_hash
@@ -83,7 +83,7 @@ fn unsubscribed(state: &State, hosts: &BTreeSet<String>) -> BTreeSet<Problem> {
     }
     let rows = state.attachments.values();
     let holders = rows.filter(|row| row.liveness == Liveness::Unmonitored).map(|row| &row.holder);
-    let message = "does not fetch the published revocation lists; upgrade it, or copy them to its TLS directory";
+    let message = "the process does not fetch the published revocation lists; upgrade it, or copy them to its TLS directory";
     let unknown = holders.filter(|holder| !hosts.contains(&holder.host));
     unknown
         .map(|holder| (format!("{} on {}", holder.program, holder.host), message.to_owned()))

@@ -51,9 +51,11 @@ fn open_files_shortage(resources: &ProcessResources) -> Option<String> {
         return None;
     }
     let state = if open >= limit {
-        format!("has run out of open files at its limit of {limit}, so new connections fail")
+        format!(
+            "the process has run out of open files at its limit of {limit}, so new connections fail"
+        )
     } else {
-        format!("has {open} of at most {limit} files open")
+        format!("the process has {open} of at most {limit} files open")
     };
     Some(format!("{state}; raise the limit (LimitNOFILE or ulimit -n)"))
 }

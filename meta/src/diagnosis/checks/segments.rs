@@ -143,7 +143,16 @@ pub(super) fn check_changed_segment(
     let members = record.members.len();
     let replicas = usize::from(record.replicas);
     if members < replicas {
-        add(Finding::SegmentDegraded, &|| format!("{members} of {replicas} replicas"));
+        add(Finding::SegmentDegraded, &|| {
+            let verb = if members == 1 { "is" } else { "are" };
+            let absent: Vec<_> = record.former.iter().map(|one| one.server.to_string()).collect();
+            let state = format!("only {members} of {replicas} replicas {verb} in service");
+            if absent.is_empty() {
+                state
+            } else {
+                format!("{state}, without {}", absent.join(" and "))
+            }
+        });
     }
     for base in record.coding.bases.iter().filter(|base| base.is_built()) {
         let fragments = base.fragments.iter();

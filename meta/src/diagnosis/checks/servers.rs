@@ -49,7 +49,8 @@ pub(crate) fn volumes_on(state: &State, server: ServerId) -> Vec<VolumeId> {
 
 pub(crate) fn outdated(state: &State, observed: &Observations) -> Vec<Problem> {
     let level = state.feature_level();
-    let message = format!("does not support feature level {level}; upgrade or remove it");
+    let message =
+        format!("the server does not support feature level {level}; upgrade or remove it");
     observed.detector.below_level(level).map(|id| (id.to_string(), message.clone())).collect()
 }
 

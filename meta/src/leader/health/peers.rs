@@ -64,7 +64,10 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
                 Ok(Err(error)) => Err(format!("no response: {error}")),
                 Err(_) => Err("no response: timed out".to_owned()),
             };
-            (MetaId(id), answer.map_err(|why| format!("at {address}: {why}")))
+            (
+                MetaId(id),
+                answer.map_err(|why| format!("the meta node at {address} is unavailable: {why}")),
+            )
         });
     }
     let answers = join_all(probes).await.into_iter().collect();

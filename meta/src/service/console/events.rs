@@ -7,6 +7,7 @@ use tidewater_proto::{ids::VolumeId, rpc};
 use super::page::Page;
 use crate::{
     consensus::{Consensus, Reply},
+    narrative::{self, VolumeNames},
     service::{health::blocking, wire},
     state::State,
 };
@@ -15,11 +16,21 @@ const COLUMNS: &[&str] = &["time", "kind", "subject", "actor"];
 
 pub(super) async fn search_events(
     consensus: &Arc<Consensus>,
-    rpc::SearchEventsRequest { page, subject, .. }: rpc::SearchEventsRequest,
+    rpc::SearchEventsRequest { page, subject, combine }: rpc::SearchEventsRequest,
 ) -> Reply<rpc::EventPage> {
     let page = Page::new(&page.unwrap_or_default(), COLUMNS)?;
     consensus.linearized().await?;
-    blocking(consensus, move |consensus| search(&consensus.view().state, &page, &subject)).await
+    blocking(consensus, move |consensus| {
+        // Wording and sorting run without the lock on the state.
+        let events = events_about(&consensus.view().state, &subject);
+        let mut reply = search(events, &page, combine);
+        let state = &consensus.view().state;
+        for event in &mut reply.events {
+            event.subject = readable(state, &event.subject).into_owned();
+        }
+        reply
+    })
+    .await
 }
 
 /// Replaces a segment's id with the name that health findings give it.
@@ -40,33 +51,71 @@ fn is_about(subject: &str, object: &str) -> bool {
     object.is_empty() || part.is_some_and(|part| part.is_empty() || part.starts_with(['#', '@']))
 }
 
-fn search(state: &State, page: &Page, object: &str) -> rpc::EventPage {
-    let events = state.events.iter().rev().map(|(&n, row)| (n, row, readable(state, &row.subject)));
-    let matching = events.filter(|(_, row, subject)| {
-        let texts: [&str; 5] = [row.kind.name(), subject, &row.actor, &row.reason, &row.detail];
-        is_about(subject, object) && page.matches(texts)
-    });
-    let (position, rows) = page.cut(matching, |(number, row, subject)| {
+fn events_about(state: &State, object: &str) -> Vec<rpc::Event> {
+    let names = VolumeNames::new(state);
+    let rows = state.events.values().filter(|row| is_about(&readable(state, &row.subject), object));
+    rows.map(|row| wire::event(row, &names)).collect()
+}
+
+/// The subject by which events are searched and sorted.
+fn subject_of(event: &rpc::Event) -> String {
+    match event.subject.split_once('.') {
+        Some((_, index)) if !event.volume.is_empty() => format!("{}#{index}", event.volume),
+        _ => event.subject.clone(),
+    }
+}
+
+fn search(mut events: Vec<rpc::Event>, page: &Page, combine: bool) -> rpc::EventPage {
+    let matches = |event: &rpc::Event| {
+        let rpc::Event { kind, actor, reason, detail, message, .. } = event;
+        page.matches([kind, actor, reason, detail, message, &subject_of(event)].map(String::as_str))
+    };
+    if combine {
+        events = narrative::combine_matching(&events, matches);
+    } else {
+        for event in &mut events {
+            event.message = narrative::describe(event);
+        }
+        events.retain(matches);
+    }
+    let (position, rows) = page.cut(events.into_iter().enumerate().rev(), |(number, event)| {
         Some(match page.column {
-            "kind" => (Cow::Borrowed(row.kind.name()), 0),
-            "subject" => (subject.clone(), 0),
-            "actor" => (Cow::Owned(row.actor.clone()), 0),
-            _ => (Cow::Borrowed(""), *number),
+            "kind" => (event.kind.clone(), 0),
+            "subject" => (subject_of(event), 0),
+            "actor" => (event.actor.clone(), 0),
+            _ => (String::new(), *number),
         })
     });
-    let events = rows
-        .into_iter()
-        .map(|(_, row, subject)| rpc::Event { subject: subject.into_owned(), ..wire::event(row) });
+    let events = rows.into_iter().map(|(_, event)| event);
     rpc::EventPage { position: Some(position), events: events.collect() }
 }
 
 #[cfg(test)]
 mod tests {
+    use tidewater_proto::ids::ServerId;
+
     use super::*;
     use crate::{
-        state::command::Command,
-        testing::{World, volume},
+        state::command::{Command, CreateSegment},
+        testing::{World, segment, volume},
     };
+
+    #[test]
+    fn a_purged_volume_is_found_by_name_in_the_events_of_its_segments() {
+        let mut world = World::new(1);
+        world.run(Command::CreateVolume(volume("db", 1))).expect("created");
+        for index in 0..3 {
+            let args = CreateSegment { segment: segment(index), servers: vec![ServerId(1)] };
+            world.run(Command::CreateSegment(args)).expect("placed");
+        }
+        world.run(Command::DeleteVolume { name: "db".into(), keep_ms: 1 }).expect("deleted");
+        world.run(Command::PurgeVolume { id: VolumeId(1), deletion: None }).expect("purged");
+        let request = rpc::PageRequest { query: "db#1".into(), ..Default::default() };
+        let page = Page::new(&request, COLUMNS).expect("valid");
+        let found = search(events_about(&world.state, ""), &page, true).events;
+        let messages: Vec<_> = found.iter().map(|event| &event.message).collect();
+        assert_eq!(messages, [r#"Placed 3 segments of volume "db" on s1."#]);
+    }
 
     #[test]
     fn segment_ids_get_their_volumes_name_unless_a_volume_has_that_name() {

@@ -488,6 +488,10 @@ proptest! {
             history.check(&state);
         }
 
+        for row in state.events.values() {
+            prop_assert!(crate::narrative::has_sentence(row), "no sentence describes {row:?}");
+        }
+
         let mut replayed = State::default();
         let mut again = BTreeMap::new();
         for (revision, command) in (1..).zip(log) {

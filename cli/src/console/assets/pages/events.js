@@ -8,16 +8,13 @@ import { heading, panel, toned } from "../widgets.js";
 
 /** Kinds of events that follow from a fault. */
 const FAULTS = /^(member-(lost|damaged)|primary-replaced|set-(forced|recovering)|server-slow)$/;
-/** Kinds whose subject is a chunkserver. */
-const OF_SERVER = /^(server|device)-/;
-/** Kinds whose detail may hold the name of a volume or a snapshot, which can look like an id. */
-const WITH_NAMES = /^(volume|snapshot|backup|standby|job|program)-/;
 
-/** @type {(row: { kind: string, reason: string, detail: string }) => string} */
-function detailOf({ kind, reason, detail }) {
-  const text = [reason, detail].filter(Boolean).join(": ");
-  return WITH_NAMES.test(kind) ? text : withHosts(text);
-}
+/**
+ * A leader of an earlier release sends only the stored fields.
+ * @type {(row: AuditEvent) => string}
+ */
+const sentenceOf = ({ message, subject, reason, detail }) =>
+  message ? withHosts(message) : [subject, reason, detail].filter(Boolean).join(": ");
 
 /** @type {(subject: string | undefined, options: { limit?: number, brief?: boolean }) => Content} */
 export const eventList = (subject, options) =>
@@ -30,17 +27,13 @@ export const eventList = (subject, options) =>
       empty: "No events have been recorded.",
       columns: [
         { title: "Time", sort: "time", cell: (row) => time(row.timeMs) },
+        { title: "Event", style: "prose", cell: sentenceOf },
         textColumn(
           "Kind",
           (row) => row.kind,
           (row) => (FAULTS.test(row.kind) ? toned("warning", row.kind) : row.kind),
         ),
-        {
-          ...textColumn("Subject", (row) => (OF_SERVER.test(row.kind) ? withHosts(row.subject) : row.subject)),
-          style: "name",
-        },
         textColumn("Actor", (row) => withHosts(row.actor)),
-        { title: "Detail", style: "prose", cell: detailOf },
       ],
       ...options,
     },

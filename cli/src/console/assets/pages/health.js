@@ -74,17 +74,17 @@ export function banner({ groups, servers, serversAlive, volumesError, volumesWar
 
 /**
  * A link to the object of a finding, and the command that shows or resolves its problem.
- * @type {(code: string, subject: string, message: string) => [Content, HTMLElement]}
+ * @type {(finding: Finding & { code: string, label: string }) => [Content, HTMLElement]}
  */
-function pointers(code, subject, message) {
+function pointers({ code, subject, label, message }) {
   const server = /^(NODE_|DEVICE_|DRAIN_|SERVER_|DIRECTORY_)/.test(code) && subject.match(/^s\d+/)?.[0];
   if (server) return [link(withHosts(subject), "servers", server), command("node show", [server])];
   if (code === "PROGRAM_PAUSED") return [link(subject, "programs", subject), command("program resume", [subject])];
   if (code.startsWith("PROGRAM_")) return [link(subject, "programs", subject), command("program show", [subject])];
-  if (message.endsWith("is in the trash")) return [subject, command("volume trash list")];
+  if (message.endsWith("is in the trash")) return [label, command("volume trash list")];
   if (OF_SEGMENT.test(code)) {
     const volume = subject.replace(/#\d+$/, "");
-    return [link(subject, "volumes", volume), command("volume map", [volume])];
+    return [link(label, "volumes", volume), command("volume map", [volume])];
   }
   if (OF_SNAPSHOT.test(code)) {
     return [link(subject, "volumes", subject.replace(/@[^@]*$/, "")), command("snapshot delete", [subject])];
@@ -106,10 +106,14 @@ function pointers(code, subject, message) {
  * @returns {Content}
  */
 export function findingList(groups, each) {
-  const rows = groups.flatMap(({ code, severity, total, findings }) =>
-    findings.slice(0, each).map((finding) => ({ code, severity, others: each ? total - each : 0, ...finding })),
-  );
-  const unlisted = groups.reduce((sum, { total, findings }) => sum + total - findings.length, 0);
+  const parts = groups.map(({ code, severity, total, findings, summaries }) => {
+    const all = summaries?.length ? summaries : findings.map((one) => ({ ...one, label: one.subject, count: 1 }));
+    const shown = all.slice(0, each);
+    const omitted = shown.reduce((left, { count }) => left - count, total);
+    return { omitted, rows: shown.map((finding) => ({ code, severity, others: each ? omitted : 0, ...finding })) };
+  });
+  const rows = parts.flatMap((part) => part.rows);
+  const unlisted = parts.reduce((sum, { omitted }) => sum + omitted, 0);
   const list = localList(rows, {
     id: "problems",
     order: "severity",
@@ -125,10 +129,10 @@ export function findingList(groups, each) {
       textColumn(
         "Subject",
         (row) => row.subject,
-        (row) => [pointers(row.code, row.subject, row.message)[0], row.others > 0 && ` and ${number(row.others)} more`],
+        (row) => [pointers(row)[0], row.others > 0 && ` and ${number(row.others)} more`],
       ),
       { ...textColumn("Problem", (row) => withHosts(row.message)), style: "prose" },
-      { title: "Next step", cell: (row) => pointers(row.code, row.subject, row.message)[1] },
+      { title: "Next step", cell: (row) => pointers(row)[1] },
     ],
   });
   return [

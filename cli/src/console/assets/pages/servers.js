@@ -179,7 +179,7 @@ export function server(summary, name) {
   if (!found) return [heading(name), empty("There is no such server.")];
   const groups = summary.groups.map((group) => {
     const findings = group.findings.filter(({ subject }) => subject.split("/")[0] === name);
-    return { ...group, findings, total: findings.length };
+    return { ...group, findings, summaries: [], total: findings.length };
   });
   const space = spaceOf(found.devices);
   const volumes = remoteList(

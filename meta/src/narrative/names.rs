@@ -1,0 +1,37 @@
+//! Finds the volume of an event whose subject is a segment's id.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::ids::VolumeId;
+
+use super::phrases;
+use crate::state::{
+    State,
+    rows::{EventKind, EventRow},
+};
+
+/// The names of existing volumes, and of the purged ones that the audit trail mentions.
+pub(crate) struct VolumeNames<'a> {
+    state: &'a State,
+    purged: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> VolumeNames<'a> {
+    pub(crate) fn new(state: &'a State) -> Self {
+        // A purge is a volume's last event, so it stays in the trail for as long as any other.
+        let purges = state.events.values().filter(|row| row.kind == EventKind::VolumePurged);
+        let purged = purges.filter_map(|row| Some((row.detail.split_once(',')?.0, &*row.subject)));
+        Self { state, purged: purged.collect() }
+    }
+
+    pub(crate) fn of(&self, event: &EventRow) -> Option<&'a str> {
+        let (volume, _) = event.subject.split_once('.')?;
+        let id = VolumeId(volume.strip_prefix('v')?.parse().ok()?);
+        // A volume's name can look like a segment's id.
+        if !phrases::is_about_segment(event.kind.name(), &event.reason) {
+            return None;
+        }
+        let existing = self.state.volumes.get(&id).map(|row| row.name.as_str());
+        existing.or_else(|| self.purged.get(volume).copied())
+    }
+}
