@@ -112,6 +112,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::CertificateAdded, "the issuer is now {issuer}", "The issuer of certificates is now {issuer}"),
     (Kind::CertificateAdded, "certificate {serial}", "Issued certificate {serial} to {name}"),
     (Kind::RevocationsPublished, "revoked certificates: {certificates}", "Published revocation lists that name {certificates}"),
+    (Kind::ConsoleAction, "{command}", "Started `{command}` in the console"),
 ];
 
 /// Replaces the sentence of a `learner-added` event once its replica has caught up.
