@@ -9,6 +9,8 @@ from workspace import TestCase, Writer
 
 SECRET = "volume-key"
 PARAMETERS = {
+    "csi.storage.k8s.io/provisioner-secret-name": SECRET,
+    "csi.storage.k8s.io/provisioner-secret-namespace": "${pvc.namespace}",
     "csi.storage.k8s.io/node-stage-secret-name": SECRET,
     "csi.storage.k8s.io/node-stage-secret-namespace": "${pvc.namespace}",
 }

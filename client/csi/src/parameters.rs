@@ -30,7 +30,7 @@ const ERASURE_COLD_AFTER_DEFAULT_MS: u64 = 24 * 60 * 60 * 1_000;
 type Setter = fn(&mut Parameters, &str) -> Result<(), String>;
 
 /// The parameters that are not in the table of per-volume settings.
-const SETTERS: [(&str, Setter); 12] = [
+const SETTERS: [(&str, Setter); 13] = [
     ("replicas", |p, text| replicas(text).map(|count| p.replicas = Some(count))),
     (FS_TYPE, |p, text| choice(text, &FILE_SYSTEMS).map(|name| p.file_system = Some(name))),
     ("tier", |p, text| tier(text).map(|tier| p.tiering.set_pin(tier))),
@@ -41,6 +41,7 @@ const SETTERS: [(&str, Setter); 12] = [
     ("sloP99", |p, text| micros(text).map(|us| p.slo.p99_us = Some(us))),
     ("sloIops", |p, text| count(text).map(|iops| p.slo.iops = Some(iops))),
     ("sloBandwidth", |p, text| rate(text).map(|rate| p.slo.bytes_per_second = Some(rate))),
+    ("policy", |p, text| policy(text).map(|name| p.policy = Some(name))),
     (ENCRYPTED, |p, text| {
         choice(text, &["true", "false"]).map(|on| p.encrypted = Some(on == "true"))
     }),
@@ -72,6 +73,8 @@ pub(crate) struct Parameters {
     pub(crate) limits: Vec<rpc::LimitChange>,
     /// If unset, a volume is encrypted exactly if its request has a key.
     pub(crate) encrypted: Option<bool>,
+    /// The name of a protection policy.
+    pub(crate) policy: Option<String>,
     scheme: Option<Scheme>,
     code_after_ms: Option<u64>,
     node_loss: Option<&'static str>,
@@ -174,6 +177,13 @@ fn choice(text: &str, choices: &[&'static str]) -> Result<&'static str, String> 
     chosen.copied().ok_or_else(|| format!("expected one of {}", choices.join(", ")))
 }
 
+fn policy(text: &str) -> Result<String, String> {
+    if text.is_empty() {
+        return Err("expected a name from `tidewater policy list`".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
 fn tier(text: &str) -> Result<rpc::Tier, String> {
     let name = choice(text, &["nvme", "ssd", "hdd"])?.to_ascii_uppercase();
     Ok(rpc::Tier::from_str_name(&name).unwrap_or_default())
@@ -235,6 +245,7 @@ mod tests {
         for pairs in [
             &[("replica", "3")][..],
             &[("csi.storage.k8s.io/provisioner-secret-name", "x")],
+            &[("policy", " ")],
             &[("replicas", "0")],
             &[("replicas", "6")],
             &[("sloP99", "0ms")],

@@ -169,7 +169,22 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
     if ancestors(backend, &volume).await? >= ANCESTORS_MAX {
         flatten(backend, name).await?;
     }
-    grow(backend, &volume, bytes).await.map(drop)
+    grow(backend, &volume, bytes).await?;
+    // This comes last, because a snapshot by the policy would make the flatten fail.
+    if let Some(policy) = order.parameters.policy.clone() {
+        let request = rpc::AssignPolicyRequest { volume: name.to_owned(), policy };
+        let assigned = backend.cluster.assign_policy(request).await;
+        assigned.map_err(|error| {
+            let status = of_meta(r#"apply the parameter "policy""#, &error);
+            // To an orchestrator, "not found" means that the volume's source is missing.
+            if status.code() == Code::NotFound {
+                Status::failed_precondition(status.message())
+            } else {
+                status
+            }
+        })?;
+    }
+    Ok(())
 }
 
 /// A clone has the encryption and the keys of its source, and no node could stage it with any other secret.

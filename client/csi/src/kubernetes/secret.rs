@@ -6,21 +6,70 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret, SecretReference}
 use kube::{Api, Client, ResourceExt as _};
 
 use super::reconcile::Error;
-use crate::{parameters::ENCRYPTED, secrets};
+use crate::{
+    parameters::{ENCRYPTED, RESERVED_PREFIX},
+    secrets,
+};
 
-const NAME: &str = "csi.storage.k8s.io/node-stage-secret-name";
-const NAMESPACE: &str = "csi.storage.k8s.io/node-stage-secret-namespace";
+/// The calls that need the volume's key, as they appear in the names of parameters. The last stands for all calls.
+const CALLS_WITH_KEY: [&str; 4] = ["node-stage-", "node-publish-", "provisioner-", ""];
+const CALLS_WITHOUT_KEY: [&str; 4] =
+    ["controller-publish-", "controller-expand-", "controller-modify-", "node-expand-"];
 
-/// Removes the reference from a class's `parameters`, and makes them demand encryption in its place.
+/// The parameters with the name and the namespace of a call's Secret.
+fn keys(call: &str) -> [String; 2] {
+    ["name", "namespace"].map(|part| format!("{RESERVED_PREFIX}{call}secret-{part}"))
+}
+
+/// Removes the references from a class's `parameters`, and makes them demand encryption in their place.
 pub(super) fn take_reference(
     parameters: &mut BTreeMap<String, String>,
     claim: &PersistentVolumeClaim,
     volume: &str,
 ) -> Result<Option<SecretReference>, String> {
-    let (name, namespace) = match (parameters.remove(NAME), parameters.remove(NAMESPACE)) {
+    let mut found = None;
+    for call in CALLS_WITH_KEY {
+        let Some(reference) = take_pair(parameters, call, claim, volume)? else { continue };
+        let [key, _] = keys(call);
+        let (first_key, first) = found.get_or_insert_with(|| (key.clone(), reference.clone()));
+        if *first != reference {
+            return Err(format!(
+                "the parameters {first_key:?} and {key:?} name different secrets, but one key must create and open a volume"
+            ));
+        }
+    }
+    for key in CALLS_WITHOUT_KEY.into_iter().flat_map(keys) {
+        // The class's author may expect encryption, and must not get a plain volume.
+        if parameters.remove(&key).is_some() && found.is_none() {
+            let [needed, _] = keys(CALLS_WITH_KEY[0]);
+            return Err(format!(
+                "the parameter {key:?} encrypts nothing; add {needed:?}, or remove it"
+            ));
+        }
+    }
+    if found.is_some() {
+        parameters.entry(ENCRYPTED.to_owned()).or_insert_with(|| "true".to_owned());
+    }
+    Ok(found.map(|(_, reference)| reference))
+}
+
+/// Removes and expands the reference for one call.
+fn take_pair(
+    parameters: &mut BTreeMap<String, String>,
+    call: &str,
+    claim: &PersistentVolumeClaim,
+    volume: &str,
+) -> Result<Option<SecretReference>, String> {
+    let [name_key, namespace_key] = keys(call);
+    let (name, namespace) = match (parameters.remove(&name_key), parameters.remove(&namespace_key))
+    {
         (None, None) => return Ok(None),
         (Some(name), Some(namespace)) => (name, namespace),
-        _ => return Err(format!("the parameters {NAME:?} and {NAMESPACE:?} need each other")),
+        _ => {
+            return Err(format!(
+                "the parameters {name_key:?} and {namespace_key:?} need each other"
+            ));
+        }
     };
     // A claim's author chooses its name, which therefore must not select a namespace.
     let name = name.replace("${pvc.name}", &claim.name_any());
@@ -33,10 +82,9 @@ pub(super) fn take_reference(
         }
         Ok(Some(text))
     };
-    parameters.entry(ENCRYPTED.to_owned()).or_insert_with(|| "true".to_owned());
     Ok(Some(SecretReference {
-        name: expand(NAME, name)?,
-        namespace: expand(NAMESPACE, namespace)?,
+        name: expand(&name_key, name)?,
+        namespace: expand(&namespace_key, namespace)?,
     }))
 }
 
@@ -66,6 +114,37 @@ pub(super) async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parameters::Parameters;
+
+    const NAME: &str = "csi.storage.k8s.io/node-stage-secret-name";
+    const NAMESPACE: &str = "csi.storage.k8s.io/node-stage-secret-namespace";
+
+    #[test]
+    fn the_usual_secret_parameters_are_accepted_if_they_agree() {
+        let take = |calls: &[(&str, &str)]| {
+            let mut parameters = BTreeMap::new();
+            for &(call, name) in calls {
+                parameters.insert(format!("csi.storage.k8s.io/{call}-secret-name"), name.into());
+                parameters
+                    .insert(format!("csi.storage.k8s.io/{call}-secret-namespace"), "shop".into());
+            }
+            let found = take_reference(&mut parameters, &PersistentVolumeClaim::default(), "pv")?;
+            assert_eq!(Parameters::parse(&parameters).unwrap().encrypted, Some(true));
+            Ok::<_, String>(found.unwrap().name.unwrap())
+        };
+        let usual = [
+            ("provisioner", "pv"),
+            ("node-publish", "${pv.name}"),
+            ("node-stage", "pv"),
+            ("node-expand", "other"),
+        ];
+        for calls in [&usual[..], &usual[..1], &usual[1..2]] {
+            assert_eq!(take(calls).unwrap(), "pv");
+        }
+        assert!(take(&usual[3..]).unwrap_err().contains("encrypts nothing"));
+        let refusal = take(&[("provisioner", "a"), ("node-stage", "b")]).unwrap_err();
+        assert!(refusal.contains("different secrets"), "{refusal}");
+    }
 
     #[test]
     fn a_reference_is_expanded_and_demands_encryption() {

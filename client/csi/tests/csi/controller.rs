@@ -201,6 +201,7 @@ async fn parameters_are_applied_and_bad_requests_leave_nothing_behind() {
         (("replica", "3"), Code::InvalidArgument),
         (("iopsLimit", "0"), Code::InvalidArgument),
         (("replicas", "4"), Code::ResourceExhausted),
+        (("policy", "none"), Code::FailedPrecondition),
         (("tier", "hdd"), Code::FailedPrecondition),
         (("erasure", "8+2"), Code::FailedPrecondition),
     ] {
@@ -532,4 +533,32 @@ async fn a_secret_encrypts_a_volume_and_must_open_the_source_of_a_clone() {
     }
     let existing = with("key", &key, create_request("plain", 4 * MIB));
     assert_eq!(code(driver.create(existing).await), Code::AlreadyExists);
+}
+
+#[tokio::test]
+async fn the_policy_of_a_class_covers_a_volume_until_it_is_deleted() {
+    let driver = Driver::start("0s").await;
+    let keep = Some(rpc::KeepRules { last: 1, ..Default::default() });
+    let settings = Some(rpc::PolicySettings { every_ms: 3_600_000, keep, ..Default::default() });
+    let request = rpc::SetPolicyRequest { name: "gold".into(), settings, ..Default::default() };
+    let policy = driver.cluster.set_policy(request).await.unwrap().policy.unwrap();
+    let covered = async || driver.cluster.policy_volumes(&policy).await.unwrap();
+
+    driver.empty("plain").await;
+    let id = driver.create(with_parameters("a", &[("policy", "gold")])).await.unwrap().volume_id;
+    let volumes = eventually("the policy's snapshot", async || {
+        Some(covered().await).filter(|volumes| volumes[0].newest.is_some())
+    })
+    .await;
+    assert_eq!((volumes.len(), &volumes[0].name), (1, &id));
+
+    // This snapshot keeps the deleted volume under a hidden name.
+    let snapshot = driver.snapshot(&id, "s").await.unwrap();
+    driver.delete(&id).await.unwrap();
+    assert!(covered().await.is_empty());
+    driver.delete_snapshot(&snapshot.snapshot_id).await;
+    eventually("the hidden volume to go", async || {
+        (driver.stored(false).await.len() == 1).then_some(())
+    })
+    .await;
 }
