@@ -1,6 +1,9 @@
 //! The backup timer's services, and the cluster's record of each volume's last backup.
 
 pub(crate) mod command;
+mod overlaps;
+mod policies;
+mod site;
 
 use std::fs;
 

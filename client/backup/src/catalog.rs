@@ -6,7 +6,7 @@ use futures::{StreamExt as _, stream};
 use tidewater_proto::rpc;
 
 use crate::{
-    Backup, CONCURRENCY, Error, ErrorKind, Repository,
+    Backup, CONCURRENCY, Error, ErrorKind, PolicyMark, Repository,
     format::{self, VolumeKey},
     repository::{MANIFESTS, pending_path, released_path, revoked_path},
     store::file_name,
@@ -49,6 +49,14 @@ impl Catalog {
 
     pub(crate) fn is_revoked(&self, id: &str) -> bool {
         self.paths.contains(&revoked_path(id))
+    }
+
+    /// The backups that `policy` has created, or those that no policy has.
+    pub fn of_policy<'a>(
+        &'a self,
+        policy: Option<&PolicyMark>,
+    ) -> impl DoubleEndedIterator<Item = &'a Backup> {
+        self.backups.iter().filter(move |backup| backup.manifest.source.policy.as_ref() == policy)
     }
 
     /// The newest backup of every volume that has a backup under `name`, in the catalog's order.

@@ -233,6 +233,7 @@ pub async fn create_stored(
         source: history.source.clone(),
         generation,
         sequence,
+        knows_policies: true,
         created_ms: crate::now_ms(),
         size_bytes,
         read_bytes,

@@ -50,6 +50,25 @@ pub struct Source {
     /// Set if the volume is encrypted. The backup then holds ciphertext, and a restored volume needs these slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<rpc::KeySlots>,
+    /// The policy that created the backup. No other rules expire it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PolicyMark>,
+}
+
+/// Identifies a protection policy within its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PolicyMark {
+    /// Distinguishes the policy from a later one with the same name.
+    pub id: u64,
+    /// Also compared, because a cluster whose metadata was restored may reuse the id.
+    pub name: String,
+}
+
+impl From<&rpc::ProtectionPolicy> for PolicyMark {
+    fn from(policy: &rpc::ProtectionPolicy) -> Self {
+        Self { id: policy.id, name: policy.name.clone() }
+    }
 }
 
 /// The backup that a standby held when it was promoted.
@@ -89,6 +108,9 @@ pub struct Manifest {
     /// Counts the volume's backups, and orders those of the same snapshot.
     #[serde(default)]
     pub(crate) sequence: u64,
+    /// Whether the prunes of the release that wrote the manifest respect [`Source::policy`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) knows_policies: bool,
     /// Unix milliseconds.
     pub created_ms: u64,
     /// The volume's size.
@@ -187,7 +209,8 @@ impl Manifest {
             && size_bytes.is_multiple_of(SECTOR_BYTES)
             && indexes.iter().all(is_inside)
             && ![&source.cluster, &source.volume, &source.snapshot]
-                .iter()
+                .into_iter()
+                .chain(source.policy.as_ref().map(|policy| &policy.name))
                 .any(|s| s.contains(char::is_control));
         if is_valid { Ok(manifest) } else { Err("it has invalid fields".to_owned()) }
     }

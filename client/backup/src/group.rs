@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Backup, Catalog, Error, ErrorKind};
+use crate::{Backup, Catalog, Error, ErrorKind, PolicyMark};
 
 /// The cluster, the snapshot's id and time, and the volume's id. The time separates ids that a cluster has reused.
 type MemberKey<'a> = (&'a str, u64, u64, u64);
@@ -58,12 +58,14 @@ impl Catalog {
     }
 
     /// The ids that a prune must keep so that groups stay complete, although the rules find those in `expired` too old.
+    /// Only the backups of `policy`, or those without one, count: other rules may remove the rest at any time.
     pub(crate) fn needed_by_groups(
         &self,
+        policy: Option<&PolicyMark>,
         removed: &BTreeSet<&String>,
         expired: &BTreeSet<&String>,
     ) -> BTreeSet<&String> {
-        let remaining = || self.backups.iter().filter(|backup| !removed.contains(&backup.id));
+        let remaining = || self.of_policy(policy).filter(|backup| !removed.contains(&backup.id));
         let members = Members::new(remaining());
         // The volumes whose kept groups, so far, are all incomplete or may yet be revoked.
         let mut lacking = BTreeSet::new();

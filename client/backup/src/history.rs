@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Backup, CONCURRENCY, Error, ErrorKind, Lock, Repository, Source, format,
-    repository::MANIFESTS,
+    repository::{MANIFESTS, pending_path},
     store::{BATCH_MAX, file_name},
 };
 
@@ -134,6 +134,16 @@ impl History {
             }
         }
         Ok(None)
+    }
+
+    /// Finds a confirmed backup that has exactly this source.
+    pub async fn existing(&self, lock: &Lock<'_>) -> Result<Option<Backup>, Error> {
+        let Some(id) = self.record.bases.get(&self.source.snapshot_id) else { return Ok(None) };
+        if !format::is_id(id) || lock.repository.store.exists(&pending_path(id)).await? {
+            return Ok(None);
+        }
+        let backup = usable(lock.repository.backup(id).await)?;
+        Ok(backup.filter(|backup| backup.manifest.source == self.source))
     }
 
     /// Forgets the bases whose snapshots are not in `snapshots`, which bounds the record's size.

@@ -6,6 +6,7 @@
 
 mod catalog;
 mod cipher;
+mod claims;
 mod create;
 mod error;
 mod format;
@@ -16,6 +17,7 @@ mod keys;
 mod location;
 mod lock;
 mod marker;
+mod policy;
 mod prune;
 mod read;
 mod repository;
@@ -26,13 +28,15 @@ mod store;
 mod tests;
 
 pub use catalog::{Catalog, Found};
+pub use claims::Claim;
 pub use create::{Base, create, create_stored};
 pub use error::{Error, ErrorKind};
-pub use format::{Backup, Manifest, Origin, Source};
+pub use format::{Backup, Manifest, Origin, PolicyMark, Source};
 pub use history::History;
 pub use keys::{Key, Secret, SecretKind};
 pub use location::Location;
 pub use lock::{Access, Lock, protect};
+pub use policy::PolicyRetention;
 pub use prune::{Pruned, prune};
 pub use read::{Damage, Verified, restore, restore_stored, verify};
 pub use repository::Repository;

@@ -10,7 +10,8 @@ use crate::{Backup, Catalog, Error, Repository};
 /// How far the pruning host's clock is believed beyond the snapshot of a cluster's newest backup.
 const CLOCK_LEAD_MAX_MS: u64 = 60_000;
 
-/// The rules of a prune. A backup that either rule keeps is kept, and the default removes none.
+/// The rules of a prune. A backup that either rule keeps is kept, and the default removes none. The rules skip the
+/// backups of policies.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Retention {
@@ -22,6 +23,8 @@ pub struct Retention {
     pub volume: Option<String>,
     /// Remove these backups, whatever the rules say.
     pub backups: Vec<String>,
+    /// The rules keep these backups, and their groups.
+    pub(crate) spared: BTreeSet<String>,
 }
 
 impl Retention {
@@ -53,7 +56,7 @@ impl Retention {
         let has_rule = self.has_rule();
         let mut volumes = BTreeMap::<_, Vec<_>>::new();
         let mut newest_ms = BTreeMap::new();
-        for backup in catalog.backups.iter().filter(|b| has_rule && !removed.contains(&b.id)) {
+        for backup in catalog.of_policy(None).filter(|b| has_rule && !removed.contains(&b.id)) {
             let key = backup.volume_key();
             let manifest = &backup.manifest;
             newest_ms.insert(key.cluster, manifest.source.snapshot_ms);
@@ -65,8 +68,10 @@ impl Retention {
             let now_ms = now_ms.min(newest_ms[key.cluster].saturating_add(CLOCK_LEAD_MAX_MS));
             expired.extend(self.expired(catalog, &backups, now_ms));
         }
+        expired.retain(|backup| !self.spared.contains(&backup.id));
         // The other volumes are judged too, or prunes of one volume at a time would never remove a group.
-        let needed = catalog.needed_by_groups(&removed, &expired.iter().map(|b| &b.id).collect());
+        let needed =
+            catalog.needed_by_groups(None, &removed, &expired.iter().map(|b| &b.id).collect());
         expired.retain(|b| chosen.as_ref().is_none_or(|chosen| chosen.contains(&b.volume_key())));
         removed.extend(expired.into_iter().map(|b| &b.id).filter(|id| !needed.contains(id)));
         removed.into_iter().cloned().collect()

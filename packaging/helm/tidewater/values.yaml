@@ -106,6 +106,8 @@ backupSchedule:
   keySecret: ""
   # A ConfigMap whose entry `ca.crt` has the S3 server's certificate authority, unless that is a public one.
   caConfigMap: ""
+  # Serves the policies that have this repository, which is /backups/repository on a claim. They have their own times and rules.
+  policies: false
   every: 1h
   # Prefixes of volume names; `csi/pvc-` selects all claims. The volumes of a group are backed up at one instant.
   prefixes: []

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_backup::{self as backup, Access, Backup, Base, History, Lock, Source, Watcher};
+use tidewater_backup::{
+    self as backup, Access, Backup, Base, History, Lock, PolicyMark, Source, Watcher,
+};
 use tidewater_client::{Cluster, MetaCode, Open, rpc};
 
 use super::{Destination, Location, view::BackupView, watcher};
@@ -29,6 +31,16 @@ pub(crate) struct Args {
     location: Location,
 }
 
+/// The kind of backup to create.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum Mode<'a> {
+    Incremental,
+    /// See [`Base::Nothing`].
+    Full,
+    /// Incremental, and owned by the policy. An existing backup of the snapshot is returned instead of a second one.
+    Policy(&'a PolicyMark),
+}
+
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let sources = Sources::resolve(cluster, &args.source).await?;
@@ -45,8 +57,9 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     destination.learn(&records);
     let repository = destination.open(&args.location).await?;
     let id = destination.identify(&repository).await?;
+    let mode = if args.full { Mode::Full } else { Mode::Incremental };
     let watch = watcher("backing up");
-    let work = async |lock: &Lock<'_>| copy_all(cluster, lock, &sources, args.full, &watch).await;
+    let work = async |lock: &Lock<'_>| copy_all(cluster, lock, &sources, mode, &watch).await;
     let backups = Lock::hold(&repository, Access::Backup, false, work).await?;
     drop(watch);
     for backup in &backups {
@@ -63,14 +76,14 @@ pub(in crate::commands) async fn copy_all(
     cluster: &Cluster,
     lock: &Lock<'_>,
     sources: &Sources,
-    full: bool,
+    mode: Mode<'_>,
     watch: Watcher<'_>,
 ) -> Result<Vec<Backup>, Failure> {
     let work = async |group: &[Opened]| {
         let mut backups = Vec::new();
         for (index, member) in group.iter().enumerate() {
             let watch = |done: f64| watch((index as f64 + done) / group.len() as f64);
-            backups.push(Box::pin(copy(cluster, lock, member, group, full, &watch)).await?);
+            backups.push(Box::pin(copy(cluster, lock, member, group, mode, &watch)).await?);
         }
         Ok(backups)
     };
@@ -82,7 +95,7 @@ async fn copy(
     lock: &Lock<'_>,
     Opened { volume, snapshot, device }: &Opened,
     group: &[Opened],
-    full: bool,
+    mode: Mode<'_>,
     watch: Watcher<'_>,
 ) -> Result<Backup, Failure> {
     let mut source = Source::default();
@@ -99,11 +112,19 @@ async fn copy(
     if group.len() > 1 {
         source.group = group.iter().map(|m| (m.volume.id, m.volume.name.clone())).collect();
     }
+    if let Mode::Policy(policy) = mode {
+        source.policy = Some(policy.clone());
+    }
     let mut history = History::read(lock, source.clone()).await?;
+    if source.policy.is_some()
+        && let Some(backup) = history.existing(lock).await?
+    {
+        return Ok(backup);
+    }
     let status = cluster.status(rpc::StatusRequest::default()).await?;
     let lag = if status.leader == Some(status.node) { 0 } else { FOLLOWER_LAG_MAX };
     history.observe_log(status.applied + lag);
-    let base = base(cluster, lock, &mut history, (&source, snapshot), full).await?;
+    let base = base(cluster, lock, &mut history, (&source, snapshot), mode == Mode::Full).await?;
     // The snapshot was opened by name, and the name may have been reused.
     if !is_listed(&snapshots(cluster, &source).await?, &source) {
         return Err(Failure::new(Code::Conflict, "the snapshot was deleted before it was read"));

@@ -1,24 +1,34 @@
 //! Checks that a location still has the repository in which the cluster has recorded backups.
+//!
+//! Hosts may have different disks at one path. The cluster records the first as `PATH`, and others as `PATH on HOST`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tidewater_backup::{ErrorKind, Repository};
 use tidewater_client::rpc;
 
 use super::Location;
 use crate::failure::{Code, Failure};
 
+/// The ids that a repository is known by, each with its newest backup.
+type Ids = BTreeMap<String, rpc::LastBackup>;
+
 /// A location, and what the cluster knows about it.
 #[derive(Clone, Debug)]
 pub(crate) struct Destination {
+    /// The name under which the cluster records this host's repository.
     pub(crate) address: String,
-    /// The ids that the repository is known by, each with its newest backup.
-    known: BTreeMap<String, rpc::LastBackup>,
+    /// The address without a host.
+    location: String,
+    /// The repositories at this location, by address.
+    known: BTreeMap<String, Ids>,
 }
 
 impl Destination {
     pub(crate) fn new(location: &Location) -> Result<Self, Failure> {
-        Ok(Self { address: location.address()?, known: BTreeMap::new() })
+        let location = location.address()?;
+        Ok(Self { address: location.clone(), location, known: BTreeMap::new() })
     }
 
     /// The volume's record for this location.
@@ -31,32 +41,84 @@ impl Destination {
 
     /// Replaces what is known with the records of `volumes`.
     pub(crate) fn learn(&mut self, volumes: &[rpc::VolumeProtection]) {
-        let records = volumes.iter().filter_map(|volume| self.record(volume));
-        let mut records: Vec<_> =
-            records.filter_map(|own| Some((own.repository.clone(), own.last.clone()?))).collect();
+        let on_host = format!("{} on ", self.location);
+        let statuses = volumes.iter().filter_map(|volume| volume.backup.as_ref());
+        let mut records: Vec<_> = statuses
+            .flat_map(|status| &status.repositories)
+            .filter(|own| own.location == self.location || own.location.starts_with(&on_host))
+            .filter_map(|own| Some((own, own.last.clone()?)))
+            .collect();
         records.sort_by_key(|(_, last)| last.finished_ms);
-        self.known = records.into_iter().collect();
+        self.known.clear();
+        for (own, last) in records {
+            self.known
+                .entry(own.location.clone())
+                .or_default()
+                .insert(own.repository.clone(), last);
+        }
     }
 
     pub(crate) fn is_known(&self) -> bool {
-        !self.known.is_empty()
+        self.known.contains_key(&self.address)
     }
 
-    /// Opens the repository for backups. It is created only if the cluster knows of none at this location.
+    /// The last backups that are recorded at this address.
+    pub(crate) fn last_backups(&self) -> impl Iterator<Item = &rpc::LastBackup> {
+        self.known.get(&self.address).into_iter().flat_map(Ids::values)
+    }
+
+    pub(crate) fn has_host(&self) -> bool {
+        self.address != self.location
+    }
+
+    /// Whether the address is a bare path, at which another host may have another disk.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        !self.has_host() && Path::new(&self.location).is_absolute()
+    }
+
+    /// Gives this host's directory an address of its own.
+    pub(crate) fn add_host(&mut self) {
+        let system = rustix::system::uname();
+        self.address = format!("{} on {}", self.location, system.nodename().to_string_lossy());
+    }
+
+    /// Whether a missing repository is new. A further host may instead have failed to mount the first one's share.
+    fn may_create(&self) -> bool {
+        !self.is_known() && (!self.has_host() || is_on_mounted_disk(&self.location))
+    }
+
+    /// Opens the repository for backups, and creates it if it is new.
     pub(crate) async fn open(&self, location: &Location) -> Result<Repository, Failure> {
-        location.open(!self.is_known()).await.map_err(|error| match error.kind {
-            ErrorKind::NotFound if self.is_known() => self.changed(Code::NotFound, "has vanished"),
+        let may_create = self.may_create();
+        location.open(may_create).await.map_err(|error| match error.kind {
+            ErrorKind::NotFound if self.is_known() => self.vanished(),
+            ErrorKind::NotFound if !may_create => Failure::from(error)
+                .hint("another host has a repository at this path; mount a disk here, or choose another path"),
             _ => error.into(),
         })
     }
 
-    /// Returns the id of `repository`, unless it has replaced the known one.
-    pub(crate) async fn identify(&self, repository: &Repository) -> Result<String, Failure> {
-        let known = self.known.iter().map(|(id, last)| (id.clone(), last.id.clone()));
-        let id = repository.identify(&known.collect::<Vec<_>>()).await?;
-        id.ok_or_else(|| {
-            self.changed(Code::Conflict, "has been replaced, or this host has another one there")
-        })
+    /// Returns the id of `repository`, and adopts the address that it is known by. Fails if it has replaced another.
+    pub(crate) async fn identify(&mut self, repository: &Repository) -> Result<String, Failure> {
+        // The bare path comes last, because it may still have records from before this host got its own address.
+        for (address, ids) in self.known.iter().rev() {
+            let known: Vec<_> =
+                ids.iter().map(|(id, last)| (id.clone(), last.id.clone())).collect();
+            if let Some(id) = repository.identify(&known).await? {
+                self.address.clone_from(address);
+                return Ok(id);
+            }
+        }
+        let id = if self.is_known() { None } else { repository.identify(&[]).await? };
+        id.ok_or_else(|| self.replaced())
+    }
+
+    pub(crate) fn vanished(&self) -> Failure {
+        self.changed(Code::NotFound, "has vanished")
+    }
+
+    pub(crate) fn replaced(&self) -> Failure {
+        self.changed(Code::Conflict, "has been replaced, or this host has another one there")
     }
 
     fn changed(&self, code: Code, change: &str) -> Failure {
@@ -65,4 +127,14 @@ impl Destination {
             "check the mount or the server; to start again at this location, run `tidewater backup forget` with it",
         )
     }
+}
+
+/// Whether `path`, which need not exist, is on another mount than the root directory.
+fn is_on_mounted_disk(path: &str) -> bool {
+    let mount = |path: &Path| {
+        let status = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
+        // Linux reports the mount's id only from version 5.8.
+        Some((status.stx_mnt_id, status.stx_dev_major, status.stx_dev_minor))
+    };
+    Path::new(path).ancestors().find_map(mount) != mount(Path::new("/"))
 }

@@ -4,12 +4,13 @@ mod args;
 pub(super) mod create;
 mod destination;
 mod key;
+pub(super) mod policy;
 mod restore;
 pub(crate) mod slots;
 pub(super) mod tracking;
 mod view;
 
-use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention};
+use tidewater_backup::{self as backup, Access, Catalog, Error, ErrorKind, Lock, Retention};
 
 use tidewater_proto::units::counted;
 
@@ -62,6 +63,9 @@ pub(crate) enum Verb {
 pub(crate) struct PruneArgs {
     #[command(flatten)]
     retention: RetentionArgs,
+    /// Remove the backups that this policy no longer keeps; --keep-last and --keep-within skip those of policies
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["rule", "volume", "backups"])]
+    policy: Option<String>,
     /// Report what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -141,10 +145,19 @@ async fn verify(
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let repository = &args.location.open(false).await?;
     let retention = Retention::from(args.retention);
+    let warned = std::sync::Once::new();
+    let select = async |catalog: &Catalog| -> Result<_, Failure> {
+        let Some(name) = &args.policy else { return Ok(retention.select(repository, catalog)?) };
+        let rules = policy::retention_at(&context.cluster, name, &args.location.address()?).await?;
+        if let Some(warning) = rules.older_pruner(catalog) {
+            warned.call_once(|| eprintln!("warning: {warning}"));
+        }
+        Ok(rules.select(catalog))
+    };
     // The question comes before the lock, so that a prompt does not hold up backups.
     let mut confirmed = None;
-    if !args.dry_run && !context.yes && retention.can_remove() {
-        let removed = retention.select(repository, &repository.catalog().await?)?;
+    if !args.dry_run && !context.yes && (retention.can_remove() || args.policy.is_some()) {
+        let removed = select(&repository.catalog().await?).await?;
         if !removed.is_empty() {
             context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
         }
@@ -153,9 +166,9 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let watch = watcher("pruning");
     let run = async |lock: Option<&Lock<'_>>| {
         let catalog = repository.catalog().await?;
-        let mut removed = retention.select(repository, &catalog)?;
+        let mut removed = select(&catalog).await?;
         removed.retain(|id| confirmed.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
-        backup::prune(repository, lock, catalog, removed, &watch).await
+        backup::prune(repository, lock, catalog, removed, &watch).await.map_err(Failure::from)
     };
     let pruned = if args.dry_run {
         run(None).await?

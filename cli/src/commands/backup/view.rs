@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_backup::{Backup, Pruned, Verified};
 
-use crate::output::{item, time};
+use crate::output::{item, or_dash, time};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -25,6 +25,9 @@ pub(super) struct BackupView {
     /// The volume is encrypted, whether or not the repository is.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     encrypted: bool,
+    /// The policy that created the backup, which may have been deleted since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<String>,
 }
 
 impl From<Backup> for BackupView {
@@ -38,6 +41,7 @@ impl From<Backup> for BackupView {
             read_bytes: manifest.read_bytes,
             added_bytes: manifest.added_bytes,
             encrypted: manifest.source.keys.is_some(),
+            policy: manifest.source.policy.map(|policy| policy.name),
             group: manifest.source.group.into_values().collect(),
             cluster: manifest.source.cluster,
             volume: manifest.source.volume,
@@ -58,6 +62,7 @@ item! {
     "DATA" => sizes.show(self.data_bytes),
     "ADDED" => sizes.show(self.added_bytes),
     "VOLUME ID" => self.volume_id,
+    "POLICY" => or_dash(self.policy.as_ref()),
 }
 
 #[derive(Serialize)]

@@ -6,21 +6,26 @@ use std::{
 };
 
 use futures::{StreamExt as _, future::join_all, stream};
-use tidewater_backup::{Access, Lock, Repository, Watcher};
+use tidewater_backup::{Access, Backup, Lock, Repository, Watcher};
 use tidewater_client::{Cluster, MetaCode, rpc};
 
 use super::{
     pruner::Pruner,
+    second_disk::Detector,
     settings::Schedule,
     worker::{self, warn, watched},
 };
 use crate::{
     commands::{
-        backup::{create, tracking},
+        backup::{
+            create::{self, Mode},
+            tracking,
+        },
         sources::Sources,
     },
     failure::Failure,
     interrupt::or_interrupted,
+    units::Span,
 };
 
 /// The time that another process has to attach its new snapshot.
@@ -42,12 +47,9 @@ impl Member {
     /// Whether another process is backing the volume up, or a new snapshot would make a flatten fail.
     fn is_busy(&self) -> bool {
         self.snapshots.iter().any(|own| own.state() == rpc::SnapshotState::Creating)
-            || self.volume.attachments.iter().any(|attachment| {
-                // See `Open::tool`.
-                match attachment.instance.trim_start_matches("tidewater:") {
-                    "backup" => self.snapshots.iter().any(|own| own.id == attachment.snapshot),
-                    tool => tool == "flatten" && attachment.expiring,
-                }
+            || self.volume.attachments.iter().any(|attachment| match tool_of(attachment) {
+                "backup" => self.snapshots.iter().any(|own| own.id == attachment.snapshot),
+                tool => tool == "flatten" && attachment.expiring,
             })
     }
 
@@ -75,14 +77,33 @@ impl Member {
     }
 }
 
+/// See `Open::tool`.
+pub(super) fn tool_of(attachment: &rpc::Attachment) -> &str {
+    attachment.instance.trim_start_matches("tidewater:")
+}
+
+pub(super) fn log_created(Backup { id, manifest, .. }: &Backup) {
+    tracing::info!(
+        volume = manifest.source.volume,
+        backup = id,
+        policy = manifest.source.policy.as_ref().map(|policy| &policy.name),
+        read_bytes = manifest.read_bytes,
+        added_bytes = manifest.added_bytes,
+        "created a backup"
+    );
+}
+
 pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     if schedule.backup_prefixes().next().is_none() {
         return;
     }
     let mut is_first = true;
     let mut released = BTreeSet::new();
+    let mut second_disk = Detector::default();
     let search = async || {
-        let (names, standbys) = select(schedule, is_first).await?;
+        let (volumes, now_ms) = covered(schedule).await?;
+        Box::pin(second_disk.observe(schedule, now_ms)).await;
+        let (names, standbys) = select(schedule, volumes, is_first, second_disk.is_missing()).await;
         is_first = false;
         for name in standbys.difference(&released) {
             release(schedule, name).await?;
@@ -100,32 +121,55 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
         Ok(tasks)
     };
     let run = async |names: Vec<String>| Box::pin(back_up(schedule, pruner, &names)).await;
-    worker::serve(schedule.pace, "back up", search, run).await;
+    worker::serve(schedule.pace, schedule.pace.period(), "back up", search, run).await;
 }
 
-/// Lists the volumes under the prefixes, and learns from them which repository the location must have.
-pub(super) async fn covered(schedule: &Schedule) -> Result<Vec<rpc::VolumeProtection>, Failure> {
+/// Lists the volumes under the prefixes, and learns from them which repository the location must have. Also returns
+/// the leader's time.
+pub(super) async fn covered(
+    schedule: &Schedule,
+) -> Result<(Vec<rpc::VolumeProtection>, u64), Failure> {
+    let mut now_ms = 0;
     let mut volumes = Vec::new();
     for prefix in schedule.backup_prefixes() {
-        volumes.extend(tracking::protection(&schedule.cluster, prefix).await?.0);
+        let (listed, listed_ms) = tracking::protection(&schedule.cluster, prefix).await?;
+        volumes.extend(listed);
+        now_ms = listed_ms;
     }
     schedule.destination.borrow_mut().learn(&volumes);
-    Ok(volumes)
+    Ok((volumes, now_ms))
 }
 
-/// Returns the volumes to back up, whose interval it states, and the standbys. Only the first search replaces another
-/// interval, or two schedules would do so in turn forever.
+/// Returns the volumes to back up, whose interval it states, and the standbys. Only the first search lengthens an
+/// interval, so the shortest one among the running schedules prevails.
 async fn select(
     schedule: &Schedule,
+    volumes: Vec<rpc::VolumeProtection>,
     is_first: bool,
-) -> Result<(Vec<String>, BTreeSet<String>), Failure> {
+    lacks_repository: bool,
+) -> (Vec<String>, BTreeSet<String>) {
     let Schedule { cluster, pace, .. } = schedule;
-    let volumes = covered(schedule).await?;
+    let every_ms = pace.every.as_millis() as u64;
+    let interval_ms =
+        |volume: &rpc::VolumeProtection| volume.backup.as_ref().map_or(0, |backup| backup.every_ms);
+    // The recorded interval may be that of another host's disk at the same path.
+    let replaces = |ms: u64| !lacks_repository && (ms > every_ms || is_first && ms != every_ms);
+    let mut expecting =
+        volumes.iter().filter(|volume| volume.standby.is_none() && interval_ms(volume) != 0);
+    let replaced = expecting.find(|volume| replaces(interval_ms(volume)));
+    if let Some(volume) = replaced {
+        tracing::warn!(
+            volume = volume.name,
+            previous = %Span(Duration::from_millis(interval_ms(volume))),
+            "changing the expected interval; the shortest one among the running schedules applies"
+        );
+    }
     for prefix in schedule.backup_prefixes() {
         if is_first && !volumes.iter().any(|volume| volume.name.starts_with(prefix)) {
             tracing::warn!(prefix, "no volume has this prefix yet, or the certificate grants none");
         }
-        if let Err(failure) = tracking::report(cluster, schedule.report(prefix, is_first)).await {
+        let report = schedule.report(prefix, is_first && !lacks_repository || replaced.is_some());
+        if let Err(failure) = tracking::report(cluster, report).await {
             warn(&format!("record the schedule of {prefix:?}"), &failure);
         }
     }
@@ -135,11 +179,10 @@ async fn select(
         if volume.standby.is_some() {
             standbys.insert(volume.name);
         } else {
-            intervals.insert(volume.name, volume.backup.map_or(0, |backup| backup.every_ms));
+            intervals.insert(volume.name.clone(), interval_ms(&volume));
         }
     }
-    let every_ms = pace.every.as_millis() as u64;
-    let unset = intervals.iter().filter(|&(_, &ms)| ms == 0 || is_first && ms != every_ms);
+    let unset = intervals.iter().filter(|&(_, &ms)| ms == 0 || replaces(ms));
     let state = |volume: String| async move {
         let action = format!("set the backup interval of volume {volume:?}");
         if let Err(error) =
@@ -152,13 +195,20 @@ async fn select(
     stream::iter(unset.map(|(name, _)| name.clone()))
         .for_each_concurrent(pace.parallel, state)
         .await;
-    Ok((intervals.into_keys().collect(), standbys))
+    (intervals.into_keys().collect(), standbys)
 }
 
 /// The start of the names of the schedule's snapshots, and that of release 0.2.0, which ignores the S3 server.
 fn stems(schedule: &Schedule) -> [String; 2] {
-    let address = &schedule.destination.borrow().address;
-    [address, schedule.args.location.repo.trim_end_matches('/')]
+    let destination = schedule.destination.borrow();
+    let address = destination.address.as_str();
+    // The bare path is the stem of the first host's snapshots, which a further host must not inherit.
+    let former = if destination.has_host() {
+        address
+    } else {
+        schedule.args.location.repo.trim_end_matches('/')
+    };
+    [address, former]
         .map(|text| format!("backup-{}-", &blake3::hash(text.as_bytes()).to_hex()[..8]))
 }
 
@@ -183,6 +233,7 @@ async fn back_up(
     let (repository, id) = or_interrupted(Box::pin(schedule.own_repository())).await?;
     let [stem, _] = stems(schedule);
     let address = schedule.destination.borrow().address.clone();
+    or_interrupted(Box::pin(pruner.renew_claim(schedule, &repository, &id))).await?;
     let members = or_interrupted(members(schedule, names)).await?;
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);
@@ -213,7 +264,7 @@ async fn back_up(
         let volumes = members.iter().map(|member| member.volume.clone()).collect();
         let sources = Sources { volumes, snapshots };
         let copy = async |watch: Watcher<'_>| {
-            create::copy_all(cluster, lock, &sources, false, watch).await
+            create::copy_all(cluster, lock, &sources, Mode::Incremental, watch).await
         };
         let backups = watched(copy).await;
         if backups.is_err() {
@@ -221,14 +272,7 @@ async fn back_up(
         }
         for backup in &backups? {
             tracking::record(cluster, backup, &address, &id).await;
-            let manifest = &backup.manifest;
-            tracing::info!(
-                volume = manifest.source.volume,
-                backup = backup.id,
-                read_bytes = manifest.read_bytes,
-                added_bytes = manifest.added_bytes,
-                "created a backup"
-            );
+            log_created(backup);
         }
         for member in &members {
             delete(

@@ -1,11 +1,13 @@
 //! `backup schedule`: backs up volumes, prunes their backups and updates standbys until a signal arrives.
 //!
-//! The command stores nothing of its own. The snapshots that it keeps, and their attachments, show a restarted or a
+//! The command stores no progress of its own. The snapshots that it keeps, and their attachments, show a restarted or a
 //! second process what is due.
 
 mod backups;
+mod policies;
 mod pruner;
 mod queue;
+mod second_disk;
 mod settings;
 mod standbys;
 mod worker;
@@ -36,11 +38,13 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     {
         return Err(failure);
     }
-    tracing::info!(every = %Span(schedule.pace.every), "started the schedule");
+    let every = schedule.args.every.map(|every| tracing::field::display(Span(every)));
+    tracing::info!(every, "started the schedule");
     crate::readiness::report();
     let pruner = Pruner::default();
     tokio::join!(
         Box::pin(backups::serve(schedule, &pruner)),
+        Box::pin(policies::serve(schedule, &pruner)),
         Box::pin(pruner.serve(schedule)),
         Box::pin(standbys::serve(schedule)),
     );

@@ -1,22 +1,29 @@
-//! Applies a schedule's retention between its backups.
+//! Applies the retention of a schedule and of its policies between backups.
 
-use std::{cell::Cell, collections::BTreeSet, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    time::{Duration, Instant},
+};
 
 use futures::FutureExt as _;
-use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention};
-use tidewater_client::rpc;
+use tidewater_backup::{
+    self as backup, Access, Catalog, Claim, Error, ErrorKind, Lock, Repository,
+};
 use tokio::{
     sync::{RwLock, RwLockReadGuard},
     time::{sleep, timeout},
 };
 
-use super::{settings::Schedule, worker::warn};
+use super::{policies, settings::Schedule, worker::warn};
 use crate::{
+    commands::backup::policy,
     failure::{Code, Failure},
     interrupt::{self, or_interrupted},
+    units::Span,
 };
 
 const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
+const CLAIM_INTERVAL: Duration = Duration::from_hours(1);
 /// Periods before the first attempt, and between retries. Six would always meet the same backups.
 const RETRY_PERIODS: u32 = 7;
 
@@ -26,6 +33,8 @@ pub(super) struct Pruner {
     turns: RwLock<()>,
     /// Whether a backup has started since the last prune. A site with only standbys must not write to the repository.
     has_work: Cell<bool>,
+    /// When the schedule last stated its retention, and the id of that repository.
+    claimed: RefCell<Option<(Instant, String)>>,
 }
 
 impl Pruner {
@@ -36,17 +45,39 @@ impl Pruner {
         turn
     }
 
+    /// Protects the backups that this schedule keeps from the prunes of other schedules.
+    pub(super) async fn renew_claim(
+        &self,
+        schedule: &Schedule,
+        repository: &Repository,
+        id: &str,
+    ) -> Result<(), Failure> {
+        if self
+            .claimed
+            .borrow()
+            .as_ref()
+            .is_some_and(|(at, known)| known == id && at.elapsed() < CLAIM_INTERVAL)
+        {
+            return Ok(());
+        }
+        if schedule.claim().await?.renew(repository).await? {
+            tracing::warn!(
+                "replaced the retention of a schedule with the same prefixes and interval; if that schedule still runs, give both the same rules"
+            );
+        }
+        self.claimed.replace(Some((Instant::now(), id.to_owned())));
+        Ok(())
+    }
+
     pub(super) async fn serve(&self, schedule: &Schedule) {
         let Schedule { args, pace, .. } = schedule;
-        let mut retention = Retention::default();
-        retention.keep_last = args.keep_last;
-        retention.keep_within = args.keep_within.map(|span| span.0);
+        let has_rules = args.policies || args.keep_last.is_some() || args.keep_within.is_some();
         let interval = args.prune_every.unwrap_or(pace.every.max(DEFAULT_INTERVAL));
         let retry = RETRY_PERIODS * pace.period();
         let mut delay = retry.min(interval);
-        while retention.can_remove() && or_interrupted(sleep(delay).map(Ok)).await.is_ok() {
+        while has_rules && or_interrupted(sleep(delay).map(Ok)).await.is_ok() {
             if self.has_work.get() {
-                let result = self.prune(schedule, &retention).await;
+                let result = self.prune(schedule).await;
                 match &result {
                     Err(failure) if failure.code == Code::Conflict => {
                         tracing::info!("postponed a prune: {failure}");
@@ -59,9 +90,14 @@ impl Pruner {
         }
     }
 
-    async fn prune(&self, schedule: &Schedule, retention: &Retention) -> Result<(), Failure> {
-        let cluster = schedule.cluster.status(rpc::StatusRequest::default()).await?.cluster;
-        let repository = &*schedule.own_repository().await?.0;
+    async fn prune(&self, schedule: &Schedule) -> Result<(), Failure> {
+        // A prune must not create a repository in place of a vanished one.
+        let repository = &*if schedule.destination.borrow().is_known() {
+            schedule.own_repository().await?.0
+        } else {
+            schedule.close().await;
+            schedule.repository().await?
+        };
         // New backups queue behind this request, so it must not wait for a slow one.
         let _turn = timeout(schedule.pace.period(), self.turns.write())
             .await
@@ -75,15 +111,10 @@ impl Pruner {
         };
         let work = async |lock: &Lock<'_>| {
             let catalog = repository.catalog().await?;
-            let own = catalog.backups.iter().filter(|backup| {
-                let source = &backup.manifest.source;
-                source.cluster == cluster
-                    && schedule.backup_prefixes().any(|prefix| source.volume.starts_with(prefix))
-            });
-            let own: BTreeSet<_> = own.map(|backup| backup.id.clone()).collect();
-            let mut removed = retention.select(repository, &catalog)?;
-            removed.retain(|id| own.contains(id));
-            backup::prune(repository, Some(lock), catalog, removed, &watch).await
+            let removed = or_interrupted(Box::pin(expired(schedule, repository, &catalog))).await?;
+            backup::prune(repository, Some(lock), catalog, removed, &watch)
+                .await
+                .map_err(Failure::from)
         };
         let pruned = Box::pin(Lock::hold(repository, Access::Prune, false, work)).await?;
         self.has_work.set(false);
@@ -99,4 +130,28 @@ impl Pruner {
         );
         Ok(())
     }
+}
+
+/// The ids to remove. The policies are read after the catalog, which can take long, so that their latest changes apply.
+async fn expired(
+    schedule: &Schedule,
+    repository: &Repository,
+    catalog: &Catalog,
+) -> Result<Vec<String>, Failure> {
+    let report = |other: &Claim, file: &str| {
+        tracing::warn!(
+            prefixes = ?other.prefixes,
+            every = %Span(Duration::from_millis(other.every_ms)),
+            "kept backups for another schedule; if it has been retired, delete {file} from the repository"
+        );
+    };
+    let mut removed = schedule.claim().await?.select(repository, catalog, report).await?;
+    for policy in policies::served(schedule).await? {
+        let retention = policy::retention(&schedule.cluster, &policy).await?;
+        if let Some(warning) = retention.older_pruner(catalog) {
+            tracing::warn!("{warning}");
+        }
+        removed.extend(retention.select(catalog));
+    }
+    Ok(removed)
 }

@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_backup::Repository;
+use tidewater_backup::{Claim, Repository};
 use tidewater_client::{Cluster, rpc};
 use tokio::sync::Mutex;
 
-use super::queue::Pace;
+use super::{policies::NOMINAL_INTERVAL, queue::Pace};
 use crate::{
     commands::backup::{Destination, Location},
     failure::Failure,
@@ -18,12 +18,15 @@ use crate::{
 };
 
 #[derive(Debug, clap::Args)]
-#[command(group(clap::ArgGroup::new("volumes").required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("volumes").multiple(true).requires("every")))]
 #[command(group(clap::ArgGroup::new("rule").multiple(true)))]
 pub(crate) struct Args {
+    /// Back up and prune for every policy that has this repository; see `tidewater policy`
+    #[arg(long, group = "rule")]
+    pub(super) policies: bool,
     /// Time between the backups of a volume; `health` warns about volumes that fall behind
-    #[arg(long, value_name = "DURATION", value_parser = interval)]
-    every: Duration,
+    #[arg(long, value_name = "DURATION", required_unless_present = "policies", requires = "volumes", value_parser = interval)]
+    pub(super) every: Option<Duration>,
     /// Back up each volume whose name starts with this; may be repeated
     #[arg(long = "prefix", value_name = "PREFIX", group = "volumes", value_parser = prefix)]
     pub(super) prefixes: Vec<String>,
@@ -37,10 +40,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", requires = "standbys", value_parser = clap::value_parser!(u32).range(1..=5))]
     pub(super) replicas: Option<u32>,
     /// Keep the newest N backups of each backed-up volume, and remove the others
-    #[arg(long, value_name = "N", group = "rule", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", group = "rule", requires = "every", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep_last: Option<u32>,
     /// Keep backups younger than this, and each volume's newest backup; remove the others
-    #[arg(long, value_name = "DURATION", group = "rule")]
+    #[arg(long, value_name = "DURATION", group = "rule", requires = "every")]
     pub(super) keep_within: Option<Span>,
     /// Time between prunes [default: 1h, or --every if that is longer]
     #[arg(long, value_name = "DURATION", requires = "rule", value_parser = interval)]
@@ -75,19 +78,19 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn new(cluster: Cluster, args: Args) -> Result<Self, Failure> {
-        let pace = Pace { every: args.every, parallel: args.parallel.into() };
+        let pace =
+            Pace { every: args.every.unwrap_or(NOMINAL_INTERVAL), parallel: args.parallel.into() };
         let destination = RefCell::new(Destination::new(&args.location)?);
         Ok(Self { cluster, args, pace, destination, opened: Mutex::default() })
     }
 
-    /// States that the schedule backs up `prefix`. Only the first search replaces another interval, or two schedules
-    /// would do so in turn forever.
-    pub(super) fn report(&self, prefix: &str, is_first: bool) -> rpc::ScheduleReport {
+    /// States that the schedule backs up `prefix`.
+    pub(super) fn report(&self, prefix: &str, replaces_interval: bool) -> rpc::ScheduleReport {
         rpc::ScheduleReport {
             location: self.destination.borrow().address.clone(),
             prefix: prefix.to_owned(),
             every_ms: self.pace.every.as_millis() as u64,
-            replaces_interval: is_first,
+            replaces_interval,
             ..rpc::ScheduleReport::default()
         }
     }
@@ -97,6 +100,20 @@ impl Schedule {
         self.args.prefixes.iter().chain(&self.args.groups)
     }
 
+    /// The backups under the prefixes that the schedule keeps.
+    pub(super) async fn claim(&self) -> Result<Claim, Failure> {
+        let mut claim = Claim::default();
+        claim.cluster = self.cluster.status(rpc::StatusRequest::default()).await?.cluster;
+        claim.prefixes = self.backup_prefixes().cloned().collect();
+        claim.every_ms = self.pace.every.as_millis() as u64;
+        claim.keep_last = self.args.keep_last;
+        claim.keep_within_ms = self
+            .args
+            .keep_within
+            .map(|Span(span)| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+        Ok(claim)
+    }
+
     /// Opens the repository for reading.
     pub(super) async fn repository(&self) -> Result<Rc<Repository>, Failure> {
         self.cached(async { Ok(self.args.location.open(false).await?) }).await
@@ -104,20 +121,27 @@ impl Schedule {
 
     /// Opens the repository for writing, and returns it with its id. Fails if it has vanished or been replaced.
     pub(super) async fn own_repository(&self) -> Result<(Rc<Repository>, String), Failure> {
-        let destination = self.destination.borrow().clone();
+        let mut destination = self.destination.borrow().clone();
         let repository = self.cached(destination.open(&self.args.location)).await?;
         match destination.identify(&repository).await {
-            Ok(id) => Ok((repository, id)),
+            Ok(id) => {
+                self.destination.borrow_mut().address = destination.address;
+                Ok((repository, id))
+            }
             Err(failure) => {
-                // The next repository at this location may have another key.
-                self.opened.lock().await.take();
+                self.close().await;
                 Err(failure)
             }
         }
     }
 
+    /// Drops the open repository, because the next one at this location may have another key.
+    pub(super) async fn close(&self) {
+        self.opened.lock().await.take();
+    }
+
     /// Opens the repository once per period, which notices changed keys without deriving one for each volume.
-    async fn cached(
+    pub(super) async fn cached(
         &self,
         open: impl Future<Output = Result<Repository, Failure>>,
     ) -> Result<Rc<Repository>, Failure> {

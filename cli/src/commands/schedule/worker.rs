@@ -26,6 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// time from its start until it is due again.
 pub(super) async fn serve<T>(
     pace: Pace,
+    search_interval: Duration,
     action: &str,
     mut search: impl AsyncFnMut() -> Result<BTreeMap<String, T>, Failure>,
     run: impl AsyncFn(T) -> Result<Duration, Failure>,
@@ -33,7 +34,7 @@ pub(super) async fn serve<T>(
     let queue = RefCell::new(Queue::new(pace));
     let run = &run;
     let mut searching = async || -> Infallible {
-        let mut ticks = interval(pace.period());
+        let mut ticks = interval(search_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

@@ -1,98 +1,16 @@
 //! `backup schedule`, on one cluster and on two.
 
-use std::path::Path;
+use tidewater_proto::rpc::Durability;
 
-use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
-use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::rpc::{self, Durability};
-
+use super::site::{MIB, Site};
 use crate::{
     console::check_lag,
     markdown::page,
     on_tls::{reran_on_tls, with_certificates},
     operations::section,
-    shell::{Background, LIMIT, Shell},
-    tool::file,
 };
 
 pub(crate) const GUIDE: &str = "Running a schedule";
-const MIB: u64 = 1 << 20;
-
-struct Site {
-    shell: Shell,
-    cluster: Cluster,
-}
-
-impl Site {
-    /// `shared` holds the repository and its key.
-    fn start(shared: &Path, volumes: &[&str]) -> Self {
-        let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
-        let cluster = Cluster::start(spec).expect("the cluster starts");
-        let mut shell = Shell::new(cluster.directory());
-        shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-        shell.set("TIDEWATER_BACKUP_REPO", file(shared, "repo"));
-        shell.set("TIDEWATER_BACKUP_KEY_FILE", file(shared, "key"));
-        shell.set("RUST_LOG", "info");
-        shell
-            .run("k=$TIDEWATER_BACKUP_KEY_FILE; [ -e $k ] || head -c 32 /dev/urandom | base64 >$k");
-        let site = Self { shell, cluster };
-        for name in volumes {
-            site.create(name);
-        }
-        site
-    }
-
-    fn create(&self, name: &str) {
-        self.cluster.create_volume(name, 8 * MIB, 1, Durability::Sync).expect("created");
-        self.write(name, 1, 2 * MIB);
-    }
-
-    fn write(&self, name: &str, byte: u8, len: u64) {
-        self.cluster.block_on(async {
-            let opened = self.cluster.control().volume(name).open(Open::exclusive()).await;
-            let volume = opened.expect("opened");
-            volume.write_at(0, vec![byte; len as usize]).await.expect("written");
-            volume.close().await.expect("closed");
-        });
-    }
-
-    fn first_byte(&self, name: &str) -> Option<u8> {
-        self.cluster.block_on(async {
-            let volume = self.cluster.control().volume(name).open(Open::read_only()).await.ok()?;
-            let data = volume.read_at(0, 4096).await.expect("read");
-            volume.close().await.expect("closed");
-            Some(data[0])
-        })
-    }
-
-    fn schedule(&self, options: &str) -> Background {
-        self.shell.start(&format!("tidewater backup schedule {options}"))
-    }
-
-    /// Empty until the repository exists.
-    fn backups(&self, name: &str) -> Vec<Value> {
-        self.shell.code_of(&format!("tidewater backup list --volume {name} -o json >list"));
-        let listed = std::fs::read(self.cluster.directory().join("list")).expect("readable");
-        let listed: Value = serde_json::from_slice(&listed).unwrap_or_default();
-        listed["items"].as_array().cloned().unwrap_or_default()
-    }
-
-    fn snapshots(&self, name: &str) -> Vec<String> {
-        let request = rpc::ListSnapshotsRequest { volume: name.to_owned() };
-        let listed = self.cluster.block_on(self.cluster.control().list_snapshots(request));
-        listed.expect("listed").snapshots.into_iter().map(|snapshot| snapshot.name).collect()
-    }
-
-    fn wait(&self, what: &str, is_done: impl Fn() -> bool) {
-        wait_until(what, LIMIT, || is_done().then_some(()).ok_or_else(String::new))
-            .unwrap_or_else(|error| panic!("{error}\n{}", self.shell.printed()));
-    }
-
-    fn await_finding(&self, pattern: &str) {
-        self.shell.await_code(&format!("{{ tidewater health || true; }} | grep '{pattern}'"), 0);
-    }
-}
 
 #[test]
 fn packaged_schedule_reads_only_changes_and_prunes_only_its_volumes() {

@@ -5,6 +5,7 @@ mod keys;
 mod locks;
 mod mock;
 mod order;
+mod policy;
 mod s3;
 mod standby;
 
@@ -233,6 +234,7 @@ fn manifest(volume: &str, snapshot_ms: u64) -> Manifest {
         source: Source { volume: volume.to_owned(), snapshot_ms, ..Source::default() },
         generation: 0,
         sequence: 0,
+        knows_policies: true,
         created_ms: snapshot_ms,
         size_bytes: SIZE,
         read_bytes: 0,

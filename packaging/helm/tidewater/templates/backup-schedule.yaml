@@ -1,8 +1,8 @@
 {{- $schedule := .Values.backupSchedule }}
-{{- $writes := or $schedule.prefixes $schedule.groups }}
+{{- $writes := or $schedule.policies $schedule.prefixes $schedule.groups }}
 {{- if or $writes $schedule.standbys $schedule.repository $schedule.claim }}
 {{- if not (or $writes $schedule.standbys) }}
-{{- fail "set backupSchedule.prefixes, backupSchedule.groups or backupSchedule.standbys" }}
+{{- fail "set backupSchedule.policies, backupSchedule.prefixes, backupSchedule.groups or backupSchedule.standbys" }}
 {{- end }}
 {{- if eq (empty $schedule.repository) (empty $schedule.claim) }}
 {{- fail "set either backupSchedule.repository or backupSchedule.claim" }}
@@ -36,7 +36,14 @@ spec:
             - tidewater
             - backup
             - schedule
+            {{- if $schedule.policies }}
+            - --policies
+            {{- end }}
+            {{- if or $schedule.prefixes $schedule.groups $schedule.standbys }}
             - --every={{ $schedule.every }}
+            {{- else if or $schedule.keepLast $schedule.keepWithin }}
+            {{- fail "backupSchedule.keepLast and keepWithin do not apply to policies; use `tidewater policy set`" }}
+            {{- end }}
             - --parallel={{ int $schedule.parallel }}
             {{- range $flag, $prefixes := dict "prefix" $schedule.prefixes "group" $schedule.groups "standby" $schedule.standbys }}
             {{- range $prefixes }}

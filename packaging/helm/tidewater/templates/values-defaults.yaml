@@ -17,6 +17,7 @@ backupSchedule:
   envSecret: ""
   keySecret: ""
   caConfigMap: ""
+  policies: false
   every: 1h
   prefixes: []
   groups: []

@@ -1,0 +1,218 @@
+//! Backs up the snapshots that the meta leader takes for policies. The leader has the clock, and deletes the snapshots.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use tidewater_backup::{Access, ErrorKind, Lock, PolicyMark, Repository, Watcher};
+use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
+
+use super::{
+    backups::{log_created, tool_of},
+    pruner::Pruner,
+    queue::Pace,
+    settings::Schedule,
+    worker::{self, warn, watched},
+};
+use crate::{
+    commands::{
+        backup::{
+            create::{self, Mode},
+            policy::repository_of,
+        },
+        sources::Sources,
+    },
+    failure::{Code, Failure},
+    interrupt::or_interrupted,
+};
+
+/// Takes the place of `--every` in the queue, where it limits the backoff and decides which tasks are slow.
+pub(super) const NOMINAL_INTERVAL: Duration = Duration::from_mins(1);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The recorded backups to look for before reading every manifest.
+const RECORDED_MAX: usize = 8;
+
+/// A policy as of one search.
+struct Policy {
+    mark: PolicyMark,
+    /// The ids of its latest backups, which identify its repository.
+    recorded: Vec<String>,
+}
+
+/// Volumes whose newest snapshots were taken at one instant.
+struct Cut {
+    policy: Rc<Policy>,
+    volumes: Vec<rpc::PolicyVolume>,
+}
+
+pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
+    if !schedule.args.policies {
+        return;
+    }
+    let mut logged = None;
+    let search = async || {
+        let policies = served(schedule).await?;
+        let names: Vec<_> = policies.iter().map(|policy| policy.name.clone()).collect();
+        if logged.as_ref() != Some(&names) {
+            let repository = schedule.args.location.address()?;
+            if names.is_empty() {
+                tracing::warn!(
+                    repository,
+                    "no policy has this repository yet, or the certificate grants none of its volumes"
+                );
+            } else {
+                tracing::info!(repository, policies = names.join(", "), "serving policies");
+            }
+            logged = Some(names);
+        }
+        let mut tasks = BTreeMap::new();
+        for policy in &policies {
+            match schedule.cluster.policy_volumes(policy).await {
+                Ok(volumes) => tasks.extend(due(policy.into(), volumes)),
+                Err(error) => {
+                    warn(&format!("list the volumes of policy {:?}", policy.name), &error.into());
+                }
+            }
+        }
+        Ok(tasks)
+    };
+    let run = async |cut: Cut| {
+        let started = Instant::now();
+        Box::pin(back_up(schedule, pruner, &cut)).await?;
+        // A search during the backup has offered the same cut again, and the next one withdraws it.
+        Ok(started.elapsed() + SEARCH_INTERVAL)
+    };
+    let pace = Pace { every: NOMINAL_INTERVAL, ..schedule.pace };
+    worker::serve(pace, SEARCH_INTERVAL, "back up", search, run).await;
+}
+
+/// The policies that have the schedule's repository.
+pub(super) async fn served(schedule: &Schedule) -> Result<Vec<rpc::ProtectionPolicy>, Failure> {
+    if !schedule.args.policies {
+        return Ok(Vec::new());
+    }
+    let address = schedule.args.location.address()?;
+    let mut policies =
+        match schedule.cluster.list_policies(rpc::ListPoliciesRequest::default()).await {
+            Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
+            listed => listed?.policies,
+        };
+    policies.retain(|policy| repository_of(policy) == address);
+    Ok(policies)
+}
+
+/// The cuts that lack a backup, by their key in the queue.
+fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Cut> {
+    let mut recorded: Vec<_> = volumes.iter().filter(|volume| !volume.backup.is_empty()).collect();
+    recorded.sort_by_key(|volume| Reverse(volume.backup_snapshot_id));
+    let recorded = recorded.iter().take(RECORDED_MAX).map(|volume| volume.backup.clone()).collect();
+    let policy = Rc::new(Policy { mark, recorded });
+
+    let mut cuts = BTreeMap::<_, Vec<_>>::new();
+    for volume in volumes {
+        if let Some(snapshot) = &volume.newest {
+            cuts.entry(snapshot.id).or_default().push(volume);
+        }
+    }
+    cuts.retain(|&id, volumes| {
+        volumes.iter().any(|volume| !volume.is_standby && volume.backup_snapshot_id < id)
+    });
+    let keyed = |volumes: Vec<rpc::PolicyVolume>| {
+        let kind = if volumes[0].cut_volumes > 1 { "the group of" } else { "volume" };
+        let key = format!("{kind} {:?} for policy {:?}", volumes[0].name, policy.mark.name);
+        (key, Cut { policy: Rc::clone(&policy), volumes })
+    };
+    cuts.into_values().map(keyed).collect()
+}
+
+async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), Failure> {
+    let cluster = &schedule.cluster;
+    let mark = &cut.policy.mark;
+    let listed = cut.volumes.len();
+    let total = cut.volumes[0].cut_volumes as usize;
+    // Part of a group would pass for a complete one in a restore.
+    if listed < total {
+        let message = format!("only {listed} of the snapshot's {total} volumes are listed");
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("the certificate must grant every volume of the group"));
+    }
+    let _turn = pruner.admit_backup().await;
+    let repository = or_interrupted(Box::pin(open(schedule, &cut.policy))).await?;
+    let sources = match or_interrupted(async { Ok(sources(cluster, cut).await) }).await? {
+        // The snapshot has expired or the volume has gone since the search.
+        Err(error) if error.code == MetaCode::NotFound => None,
+        found => found?,
+    };
+    let Some(sources) = sources else { return Ok(()) };
+    let work = async |lock: &Lock<'_>| {
+        let copy = async |watch: Watcher<'_>| {
+            create::copy_all(cluster, lock, &sources, Mode::Policy(mark), watch).await
+        };
+        for backup in watched(copy).await? {
+            let source = &backup.manifest.source;
+            let request = rpc::RecordPolicyBackupRequest {
+                policy_id: mark.id,
+                volume: source.volume_id,
+                backup: backup.id.clone(),
+                snapshot_id: source.snapshot_id,
+                snapshot_ms: source.snapshot_ms,
+                location: schedule.args.location.address()?,
+            };
+            cluster.record_policy_backup(request).await?;
+            log_created(&backup);
+        }
+        Ok(())
+    };
+    Box::pin(Lock::hold(&repository, Access::Backup, false, work)).await
+}
+
+/// Returns `None` if another process is backing up the snapshot, or its name has been reused.
+async fn sources(cluster: &Cluster, cut: &Cut) -> Result<Option<Sources>, MetaError> {
+    let mut sources = Sources { volumes: Vec::new(), snapshots: Vec::new() };
+    let writable = cut.volumes.iter().filter(|volume| !volume.is_standby);
+    for newest in writable.filter_map(|volume| volume.newest.as_ref()) {
+        let volume =
+            cluster.get_volume(rpc::GetVolumeRequest { name: newest.volume.clone() }).await?;
+        let is_read = volume
+            .attachments
+            .iter()
+            .any(|reader| reader.snapshot == newest.id && tool_of(reader) == "backup");
+        let request =
+            rpc::SnapshotRequest { volume: volume.name.clone(), name: newest.name.clone() };
+        let snapshot = cluster.get_snapshot(request).await?;
+        if is_read || snapshot.id != newest.id {
+            return Ok(None);
+        }
+        sources.volumes.push(volume);
+        sources.snapshots.push(snapshot);
+    }
+    Ok(Some(sources))
+}
+
+/// Opens the repository for writing. Fails if the one with the policy's backups has vanished or been replaced.
+async fn open(schedule: &Schedule, policy: &Policy) -> Result<Rc<Repository>, Failure> {
+    if policy.recorded.is_empty() {
+        return Ok(schedule.own_repository().await?.0);
+    }
+    let existing = async {
+        schedule.args.location.open(false).await.map_err(|error| match error.kind {
+            ErrorKind::NotFound => schedule.destination.borrow().vanished(),
+            _ => error.into(),
+        })
+    };
+    let repository = schedule.cached(existing).await?;
+    for id in &policy.recorded {
+        if repository.has_backup(id).await? {
+            return Ok(repository);
+        }
+    }
+    // An operator may have removed the latest backups, for example because they were damaged.
+    if repository.catalog().await?.of_policy(Some(&policy.mark)).next().is_some() {
+        return Ok(repository);
+    }
+    schedule.close().await;
+    Err(schedule.destination.borrow().replaced())
+}
