@@ -60,6 +60,7 @@ zstd zstd
 openssl openssl
 e2fsprogs mkfs.ext4
 xfsprogs mkfs.xfs
+fdisk sfdisk
 procps pgrep
 btrfs-progs mkfs.btrfs
 fuse3 fusermount3

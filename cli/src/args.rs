@@ -180,6 +180,8 @@ enum Noun {
 enum BackupVerb {
     #[command(flatten)]
     Once(backup::Verb),
+    /// Mount a backup read-only to get files back, until `umount`; needs root, but no cluster
+    Mount(backup::mount::Args),
     /// Back up volumes and update standbys at an interval, until stopped
     Schedule(schedule::Args),
 }
@@ -272,6 +274,7 @@ fn caller(noun: &Noun) -> Option<Caller> {
         Noun::Gateway(server::GatewayVerb::Run { config: None, .. }) => Some(Caller::Server),
         Noun::Volume(verb) if verb.is_local() => None,
         Noun::Demo(_)
+        | Noun::Backup(BackupVerb::Mount(_))
         | Noun::Up(_)
         | Noun::Setup(_)
         | Noun::Join(_)
@@ -295,7 +298,8 @@ fn run(args: Args) -> Result<(), Failure> {
         return Err(Failure::new(Code::Usage, "`tidewater up` does not support TLS")
             .hint("omit --tls-dir, or run the servers separately; see docs/guides/deploy.md"));
     }
-    let is_local = matches!(&noun, Noun::Volume(verb) if verb.is_local());
+    let is_local = matches!(&noun, Noun::Volume(verb) if verb.is_local())
+        || matches!(noun, Noun::Backup(BackupVerb::Mount(_)));
     if is_local || matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Setup(_) | Noun::Join(_)) {
         // These commands must work with a revoked certificate, start a cluster of their own, or have no certificate yet.
         tls::install(None);
@@ -338,9 +342,13 @@ fn run(args: Args) -> Result<(), Failure> {
             Ok(())
         }
         Noun::Version => output(&global).one(&crate::version::Version::current()),
+        Noun::Backup(BackupVerb::Mount(args)) => {
+            runtime()?.block_on(Box::pin(backup::mount::run(output(&global), &args)))
+        }
         // Mounts, agents and supervisors handle their own signals.
         noun @ (Noun::Failover(_)
         | Noun::Telemetry(_)
+        | Noun::Snapshot(snapshot::Verb::Mount(_))
         | Noun::Volume(volume::Verb::Mount(_) | volume::Verb::Device(_))) => {
             run_verb(&global, noun, false)
         }
@@ -425,6 +433,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             | Noun::Chunkserver(_)
             | Noun::Gateway(_)
             | Noun::Cert(_)
+            | Noun::Backup(BackupVerb::Mount(_))
             | Noun::Debug(_)
             | Noun::Vm(vm::Verb::Hook(_) | vm::Verb::Socket(_))
             | Noun::Completion { .. }

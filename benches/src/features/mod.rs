@@ -9,6 +9,7 @@ mod encryption;
 mod erasure;
 mod failover;
 mod fairness;
+mod files;
 mod handover;
 mod import;
 mod large;
@@ -55,6 +56,8 @@ pub(crate) enum Feature {
     Failover(failover::Args),
     /// Fair sharing: shares by weight, a quiet volume's latency, and the cost in IOPS
     Fairness(fairness::Args),
+    /// Getting a deleted file back from a snapshot and from a backup of 1 TiB
+    Files(files::Args),
     /// `volume import` against `qemu-img convert` to the gateway
     Import(import::Args),
     /// Live migration: what moving a disk's lock adds to the guest's pause
@@ -109,6 +112,7 @@ impl Feature {
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),
+            Self::Files(args) => files::run(args),
             Self::Import(args) => import::run(args),
             Self::Handover(args) => handover::run(args),
             Self::Large(args) => large::run(args),

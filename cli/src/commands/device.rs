@@ -159,7 +159,7 @@ async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
         let why = "an earlier release serves it with --foreground, and its service would end";
         return Err(Failure::new(Code::Conflict, why).hint("restart that service instead"));
     }
-    if matches!(mount.state, State::Serving | State::Stalled) {
+    if matches!(mount.state, State::Serving | State::Stalled) && !mount.is_backup() {
         // Each mount may belong to another cluster.
         let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
         tls::install(mount.tls_directory().map(load).transpose()?);

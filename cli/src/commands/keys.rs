@@ -64,6 +64,24 @@ impl KeyArgs {
     }
 }
 
+/// A volume's key, for a command in which `--key-file` is that of a repository.
+#[derive(Debug, clap::Args)]
+pub(crate) struct VolumeKeyArgs {
+    /// Key file of the volume, if that was encrypted
+    #[arg(long, value_name = "FILE")]
+    volume_key_file: Option<PathBuf>,
+    /// Like --volume-key-file, but the file holds a passphrase
+    #[arg(long, value_name = "FILE", conflicts_with = "volume_key_file")]
+    volume_passphrase_file: Option<PathBuf>,
+}
+
+impl VolumeKeyArgs {
+    pub(super) fn secret(&self) -> Result<Option<Secret>, Failure> {
+        let file = given(self.volume_key_file.as_deref(), self.volume_passphrase_file.as_deref());
+        file.map(|(kind, path)| read("volume-", kind, path)).transpose()
+    }
+}
+
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("new").required(true)))]
 pub(crate) struct NewKeyArgs {

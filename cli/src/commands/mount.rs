@@ -1,41 +1,33 @@
-//! `tidewater volume mount` and `unmount`, and freezing for `snapshot create`.
-#![allow(unsafe_code, reason = "redirects the standard streams with dup2")]
+//! `tidewater volume mount` and `unmount`, `snapshot mount`, and freezing for `snapshot create`.
 
+mod process;
 mod scope;
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Read as _, Write as _},
-    net::Shutdown,
-    os::{
-        fd::{AsFd as _, AsRawFd as _, OwnedFd},
-        unix::net::UnixStream,
-    },
+    fs,
+    io::{self, Write as _},
     path::{Path, PathBuf},
-    process::{Child, Command},
 };
 
 use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
 use tidewater_base::config::Count;
 use tidewater_client::{keys::Secret, rpc, tls};
-use tidewater_launcher::PARENT_VARIABLE;
 use tidewater_mount::{
-    Driver, Error, FileSystem, Frozen, Holder, Mount, Options, Request, Server, State,
+    Driver, Error, FileSystem, Frozen, Holder, Mount, Options, Partitions, Request, Server, State,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
-pub(super) use self::scope::ScopeFlags;
+pub(super) use self::{
+    process::{SERVER_VARIABLE, launch, release_caller},
+    scope::ScopeFlags,
+};
 use crate::{
-    commands::{Context, keys::KeyArgs},
+    commands::{Context, keys::KeyArgs, snapshot::Label},
     failure::{Code, Failure},
     helper,
     output::item,
 };
-
-/// Marks the server, which receives the volume's key and reports success on the socket that is its standard input.
-pub(super) const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum DriverName {
@@ -97,6 +89,55 @@ impl MountFlags {
     }
 }
 
+#[derive(Debug, clap::Args)]
+struct PartitionFlag {
+    /// Partition of an MBR or GPT image, or 0 for the entire volume [default: the largest file system]
+    #[arg(long, value_name = "NUMBER")]
+    partition: Option<u8>,
+}
+
+impl PartitionFlag {
+    fn choice(&self) -> Partitions {
+        match self.partition {
+            None => Partitions::Detect,
+            Some(0) => Partitions::Ignore,
+            Some(number) => Partitions::Select(number.into()),
+        }
+    }
+}
+
+/// Flags shared by `snapshot mount` and `backup mount`.
+#[derive(Debug, clap::Args)]
+pub(super) struct BrowseFlags {
+    #[command(flatten)]
+    partition: PartitionFlag,
+    /// Comma-separated options for mount(8), besides ro,nosuid,nodev
+    #[arg(long, value_name = "OPTIONS")]
+    mount_options: Option<String>,
+    #[command(flatten)]
+    driver: DriverFlag,
+}
+
+impl BrowseFlags {
+    pub(super) fn options(&self) -> Result<Options, Error> {
+        let mut options = Options::new(self.driver.select()?, helper::command);
+        options.mount_options.clone_from(&self.mount_options);
+        options.partitions = self.partition.choice();
+        options.is_untrusted = true;
+        Ok(options)
+    }
+}
+
+/// Flags of every command that starts the server of a volume.
+#[derive(Debug, clap::Args)]
+pub(super) struct ServerFlags {
+    /// Stay in the foreground until the volume is unmounted or detached, which SIGTERM requests
+    #[arg(long)]
+    foreground: bool,
+    #[command(flatten)]
+    key: KeyArgs,
+}
+
 /// Flags shared by `volume mount` and `volume device attach`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeFlags {
@@ -106,9 +147,6 @@ pub(crate) struct ServeFlags {
     /// Fence the volume's current writer instead of failing
     #[arg(long, conflicts_with = "read_only")]
     take_over: bool,
-    /// Stay in the foreground until the volume is unmounted or detached, which SIGTERM requests
-    #[arg(long)]
-    foreground: bool,
     /// Threads that work for the volume, or `auto` to add threads while it is busy (default auto)
     #[arg(long, value_name = "THREADS")]
     volume_threads: Option<Count>,
@@ -122,7 +160,7 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     region: Option<String>,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(super) server: ServerFlags,
 }
 
 impl ServeFlags {
@@ -163,6 +201,7 @@ fn default_holder(directory: Option<&Path>) -> Holder {
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("read_only", |arg| arg.conflicts_with("format")))]
+#[command(mut_arg("partition", |arg| arg.conflicts_with("format")))]
 pub(crate) struct MountArgs {
     /// Volume name, or VOLUME@SNAPSHOT
     name: String,
@@ -171,7 +210,22 @@ pub(crate) struct MountArgs {
     #[command(flatten)]
     mounting: MountFlags,
     #[command(flatten)]
+    partition: PartitionFlag,
+    #[command(flatten)]
     serving: ServeFlags,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SnapshotArgs {
+    /// The snapshot to mount
+    #[arg(value_name = "VOLUME@NAME")]
+    snapshot: Label,
+    /// Mount point; created if missing
+    directory: PathBuf,
+    #[command(flatten)]
+    browsing: BrowseFlags,
+    #[command(flatten)]
+    server: ServerFlags,
 }
 
 #[derive(Serialize)]
@@ -180,6 +234,8 @@ struct MountView {
     directory: String,
     driver: Driver,
     formatted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<u32>,
     /// Process id of the server.
     pid: u32,
 }
@@ -196,11 +252,42 @@ item! {
 
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
     let driver = args.mounting.driver.select().map_err(failed("mount", &args.name))?;
-    let options = args.mounting.options(driver);
+    let mut options = args.mounting.options(driver);
+    options.partitions = args.partition.choice();
     let request = args.serving.request(args.name, Some(args.directory));
-    serve(context, &args.serving, &ScopeFlags::default(), request, &options, |server| {
+    serve_mount(context, &args.serving.server, request, &options).await
+}
+
+pub(super) async fn mount_snapshot(context: &Context, args: SnapshotArgs) -> Result<(), Failure> {
+    let rpc::SnapshotRequest { volume, name } = args.snapshot.into();
+    let mut request = Request::new(format!("{volume}@{name}"), Some(args.directory));
+    request.read_only = true;
+    let options = args.browsing.options().map_err(failed("mount", &request.volume))?;
+    serve_mount(context, &args.server, request, &options).await
+}
+
+/// Lists the other partitions if the user has not chosen one.
+pub(super) fn note_partitions(mount: &Mount, options: &Options) {
+    let Some(mounted) = mount.partition() else { return };
+    let others = mount.partitions().iter().filter(|&&other| other != mounted);
+    let others = others.map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    if options.partitions == Partitions::Detect && !others.is_empty() {
+        let note = format!("mounted partition {mounted}; --partition selects another: {others}");
+        drop(writeln!(io::stderr(), "note: {note}"));
+    }
+}
+
+async fn serve_mount(
+    context: &Context,
+    flags: &ServerFlags,
+    request: Request,
+    options: &Options,
+) -> Result<(), Failure> {
+    serve(context, flags, &ScopeFlags::default(), request, options, |server| {
         let mount = server.describe();
+        note_partitions(&mount, options);
         context.output.one(&MountView {
+            partition: mount.partition().map(|partition| partition.number),
             volume: mount.volume,
             directory: mount.directory.unwrap_or_default().display().to_string(),
             driver: mount.driver,
@@ -217,7 +304,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
 /// which is replaced after a crash or an upgrade.
 pub(super) async fn serve(
     context: &Context,
-    flags: &ServeFlags,
+    flags: &ServerFlags,
     scope: &ScopeFlags,
     mut request: Request,
     options: &Options,
@@ -228,14 +315,9 @@ pub(super) async fn serve(
     let failed = failed(verb, &volume);
     if std::env::var_os(SERVER_VARIABLE).is_none() {
         let secret = flags.key.secret()?;
-        let program = std::env::current_exe().map_err(anyhow::Error::from)?;
-        let served = if flags.foreground {
-            supervise(Command::new(program), secret).await
-        } else {
-            let command = scope::command(&program, request.directory.as_deref(), scope);
-            start_server(command, secret).map(drop)
-        };
-        return served.map_err(failed);
+        let secret = secret.as_ref().map(Secret::expose);
+        let launched = launch(flags.foreground, request.directory.as_deref(), scope, secret);
+        return launched.await.map_err(failed);
     }
     request.secret = flags.key.inherited()?;
     crate::server::log::start_for_mount();
@@ -253,76 +335,12 @@ pub(super) async fn serve(
     if let Some(caveat) = server.caveat() {
         drop(writeln!(io::stderr(), "warning: I/O will fail if the server dies: {caveat}"));
     }
-    if daemonize(flags.foreground).is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
-        // The command was interrupted, so its caller assumes that nothing is mounted.
-        rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
-            .ok();
-    }
+    release_caller(flags.foreground);
     match server.run().await {
         // The waiting process reports the result.
         Err(_) if flags.foreground => Ok(()),
         result => result.map_err(failed),
     }
-}
-
-/// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
-async fn supervise(command: Command, secret: Option<Secret>) -> Result<(), Error> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut server = start_server(command, secret)?;
-    let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
-    let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
-    std::thread::spawn(move || server.wait());
-    let (asked, requests) = std::sync::mpsc::channel();
-    let mut ended = tokio::task::spawn_blocking(move || mount.wait(|| requests.try_recv().is_ok()));
-    loop {
-        tokio::select! {
-            result = &mut ended => return result.map_err(io::Error::from)?,
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        asked.send(()).unwrap_or_default();
-    }
-}
-
-/// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
-/// result itself.
-fn start_server(mut command: Command, secret: Option<Secret>) -> Result<Child, Error> {
-    let (mut ours, theirs) = UnixStream::pair()?;
-    let mut server = command
-        .args(std::env::args_os().skip(1))
-        .env(SERVER_VARIABLE, "1")
-        .env_remove(PARENT_VARIABLE)
-        .stdin(OwnedFd::from(theirs))
-        .spawn()
-        .map_err(|source| Error::Step { step: "start its server".to_owned(), source })?;
-    // Close our copy of the server's end of the socket, so that the read below sees EOF if the server exits.
-    drop(command);
-    // The server cannot read the file itself if that is a terminal or this process's standard input.
-    if let Some(secret) = secret {
-        ours.write_all(secret.expose())?;
-        ours.shutdown(Shutdown::Write)?;
-    }
-    if ours.read(&mut [0])? == 0 {
-        let status = server.wait()?;
-        let killed = || Error::Helper(format!("its server ended with {status}"));
-        std::process::exit(status.code().ok_or_else(killed)?);
-    }
-    Ok(server)
-}
-
-/// Leaves the caller's session, directory and outputs, and lets the caller exit.
-fn daemonize(keeps_log: bool) -> io::Result<()> {
-    rustix::process::setsid()?;
-    std::env::set_current_dir("/")?;
-    let null = File::options().write(true).open("/dev/null")?;
-    for output in
-        [libc::STDOUT_FILENO].into_iter().chain((!keeps_log).then_some(libc::STDERR_FILENO))
-    {
-        // SAFETY: both descriptors are open, and the standard outputs stay valid.
-        unsafe { libc::dup2(null.as_raw_fd(), output) };
-    }
-    UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?).write_all(&[1])
 }
 
 pub(crate) fn unmount(context: &Context, directory: &Path, force: bool) -> Result<(), Failure> {

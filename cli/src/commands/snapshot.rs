@@ -63,6 +63,8 @@ pub(crate) enum Verb {
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: Label,
     },
+    /// Mount a snapshot read-only to get files back, until `umount`; needs root
+    Mount(super::mount::SnapshotArgs),
     /// Delete a snapshot; its space is freed in the background
     Delete {
         /// The snapshot to delete
@@ -133,6 +135,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let output = context.output;
     match verb {
+        Verb::Mount(args) => Box::pin(super::mount::mount_snapshot(context, args)).await,
         Verb::Create { snapshots, freeze } => {
             let name = snapshots[0].name.clone();
             if snapshots.iter().any(|label| label.name != name) {

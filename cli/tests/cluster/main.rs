@@ -27,6 +27,7 @@ mod factors;
 mod failover;
 mod fairness;
 mod fencing;
+mod file_recovery;
 mod fio;
 mod force;
 mod fragments;

@@ -28,10 +28,11 @@ use crate::{
 };
 
 /// The guide sections that this module runs, in order.
-pub(crate) const SECTIONS: [&str; 5] = [
+pub(crate) const SECTIONS: [&str; 6] = [
     "Mounting a volume",
     "Growing a file system",
     "Snapshots of a mounted volume",
+    "Getting a file back",
     "Raw devices",
     "Crashes and upgrades",
 ];
@@ -151,7 +152,7 @@ pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn signal(pid: &Value, signal: Signal) {
+pub(crate) fn signal(pid: &Value, signal: Signal) {
     let pid = Pid::from_raw(pid.as_i64().expect("a pid") as i32).expect("a pid");
     kill_process(pid, signal).expect("signalled");
 }

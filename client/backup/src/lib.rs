@@ -20,6 +20,7 @@ mod marker;
 mod policy;
 mod prune;
 mod read;
+mod reader;
 mod repository;
 mod retention;
 pub mod standby;
@@ -39,6 +40,7 @@ pub use lock::{Access, Lock, protect};
 pub use policy::PolicyRetention;
 pub use prune::{Pruned, prune};
 pub use read::{Damage, Verified, restore, restore_stored, verify};
+pub use reader::{Reader, Ticket};
 pub use repository::Repository;
 pub use retention::Retention;
 

@@ -76,6 +76,22 @@ impl Location {
         Ok(address.replace(char::is_control, "?"))
     }
 
+    /// The same location for a process with another working directory.
+    pub(crate) fn into_absolute(mut self) -> Result<Self, Error> {
+        let absolute = |path: &str| {
+            let resolved = std::path::absolute(path).ok();
+            let text = resolved.and_then(|path| path.into_os_string().into_string().ok());
+            text.ok_or_else(|| invalid(format!("{path:?} has no absolute path in UTF-8")))
+        };
+        if !self.repo.starts_with("s3://") {
+            self.repo = absolute(self.repo.strip_prefix("file://").unwrap_or(&self.repo))?;
+            self.variables.clear();
+        } else if let Some(bundle) = self.variables.get_mut("AWS_CA_BUNDLE") {
+            *bundle = absolute(bundle)?;
+        }
+        Ok(self)
+    }
+
     pub(crate) fn connect(&self, create: bool) -> Result<Store, Error> {
         if let Some(path) = self.repo.strip_prefix("s3://") {
             return Ok(Store::Bucket(Box::new(Bucket::connect(&self.bucket(path)?)?)));

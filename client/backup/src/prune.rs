@@ -37,7 +37,7 @@ pub struct Pruned {
     pub retained_backups: Vec<String>,
     /// The number of unreferenced objects that the server refused to delete.
     pub retained_objects: usize,
-    /// The selected backups that were kept because they are being restored.
+    /// The selected backups that were kept because they are mounted or being restored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub spared_backups: Vec<String>,
 }

@@ -31,6 +31,7 @@ use crate::{
     keeper, link, loop_device, nbd,
     opener::Opener,
     options::Driver,
+    partition::Partition,
     registry::{CLOSED, Entry, Record, Role, file},
     request::Holder,
     target::{self, Source, Target, mounted_device, open, run, tool},
@@ -197,6 +198,21 @@ impl Mount {
     /// The cluster's id, and the volume's id in it.
     pub fn volume_id(&self) -> (&str, u64) {
         (&self.record.cluster, self.record.volume_id)
+    }
+
+    /// Whether this is the mount of a backup, which has no cluster.
+    pub fn is_backup(&self) -> bool {
+        self.record.is_backup
+    }
+
+    /// The partition that is mounted, if the volume is partitioned.
+    pub fn partition(&self) -> Option<Partition> {
+        self.record.target.usage.partition
+    }
+
+    /// The partitions that were found when the volume was attached.
+    pub fn partitions(&self) -> &[Partition] {
+        self.record.target.usage.partitions.as_deref().unwrap_or_default()
     }
 
     /// The meta nodes through which the server reaches its cluster.

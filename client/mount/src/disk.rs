@@ -1,4 +1,4 @@
-//! A volume behind a block device.
+//! A volume or a backup behind a block device.
 
 use std::{
     collections::BTreeMap,
@@ -13,9 +13,11 @@ use tidewater_client::{BlockDevice, BlockError, DeviceInfo, Io, IoDone, Kind, Vo
 use tokio::time::sleep;
 
 use crate::{
+    backup::BackupDevice,
     handover,
     metadata::Metadata,
     overlay::Overlay,
+    partition::Partition,
     registry::{Entry, file},
 };
 
@@ -25,8 +27,11 @@ const SPACE_PAUSE: Duration = Duration::from_secs(1);
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone, Default)]
 pub(crate) struct Disk {
-    /// `None` once the attachment is lost, when all I/O fails.
+    /// `None` for a backup, and once the attachment is lost, when all I/O fails.
     pub(crate) volume: Option<Volume>,
+    backup: Option<BackupDevice>,
+    /// The only part that the block device shows.
+    partition: Option<Partition>,
     /// Changes to a read-only volume.
     overlay: Option<Arc<Overlay>>,
     accepts_overlay_writes: bool,
@@ -41,8 +46,20 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(volume: Option<Volume>, overlay: Option<Overlay>) -> Self {
-        Self { volume, overlay: overlay.map(Arc::new), ..Self::default() }
+    pub(crate) fn new(volume: Option<Volume>) -> Self {
+        Self { volume, ..Self::default() }
+    }
+
+    pub(crate) fn of_backup(backup: Option<BackupDevice>) -> Self {
+        Self { backup, ..Self::default() }
+    }
+
+    pub(crate) fn with_overlay(self, overlay: Option<Overlay>) -> Self {
+        Self { overlay: overlay.map(Arc::new), ..self }
+    }
+
+    pub(crate) fn within(self, partition: Option<Partition>) -> Self {
+        Self { partition, ..self }
     }
 
     pub(crate) fn recording_failures_in(self, entry: &Entry) -> Self {
@@ -69,8 +86,13 @@ impl Disk {
     pub(crate) fn info(&self) -> DeviceInfo {
         // The kernel must not take any read of a lost disk for one beyond its end, which it would fill with zeroes.
         let lost = DeviceInfo { size_bytes: 1 << 50, read_only: true, fast_zero: false };
-        let info = self.volume.as_ref().map_or(lost, BlockDevice::info);
-        DeviceInfo { read_only: info.read_only && !self.accepts_overlay_writes, ..info }
+        let info = match (&self.volume, &self.backup) {
+            (Some(volume), _) => volume.info(),
+            (None, Some(backup)) => backup.info(),
+            (None, None) => lost,
+        };
+        let size_bytes = self.partition.map_or(info.size_bytes, |partition| partition.size_bytes);
+        DeviceInfo { size_bytes, read_only: info.read_only && !self.accepts_overlay_writes, ..info }
     }
 
     fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
@@ -80,10 +102,20 @@ impl Disk {
     /// Returns an errno on failure.
     pub(crate) async fn submit(self, io: Io) -> Result<IoDone, i32> {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        let io = match self.partition {
+            Some(partition) => partition.translate(io)?,
+            None => io,
+        };
+        let uses_overlay = self.accepts_overlay_writes || matches!(io, Io::Read { .. });
+        let overlay = self.overlay.as_ref().filter(|_| uses_overlay);
+        if let Some(backup) = &self.backup {
+            return match overlay {
+                Some(overlay) => Box::pin(overlay.submit(backup, io)).await,
+                None => Box::pin(backup.submit(io)).await.map_err(|error| error.errno()),
+            };
+        }
         let volume = self.volume.as_ref().ok_or(libc::EIO)?;
-        if let Some(overlay) = &self.overlay
-            && (self.accepts_overlay_writes || matches!(io, Io::Read { .. }))
-        {
+        if let Some(overlay) = overlay {
             return Box::pin(overlay.submit(volume, io)).await;
         }
         let id = {

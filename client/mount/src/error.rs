@@ -4,7 +4,10 @@ use std::{error::Error as _, io, iter, path::PathBuf};
 
 use tidewater_client::{BlockError, CloseError, MetaCode, OpenError, Reason};
 
-use crate::ConfigError;
+use crate::{
+    ConfigError,
+    partition::{self, Partition},
+};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -162,6 +165,17 @@ pub enum Error {
     /// Another system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The requested partition does not exist, or exceeds the volume.
+    #[error("it has no partition {number}; {}", partition::describe(.found))]
+    NoPartition {
+        /// The requested number.
+        number: u32,
+        /// The partitions that exist.
+        found: Vec<Partition>,
+    },
+    /// The backup cannot be read.
+    #[error(transparent)]
+    Backup(#[from] tidewater_backup::Error),
 }
 
 impl Error {
@@ -254,6 +268,8 @@ impl Error {
             Self::StillAttached => {
                 "it is detached once no bind mount or other mount namespace uses the file system"
             }
+            Self::NoPartition { .. } => "without --partition, the largest file system is mounted",
+            Self::Backup(error) => error.hint.as_deref().unwrap_or("check the repository"),
             Self::Config(_) => "correct that setting",
             Self::Unkillable => "find the blocked process on this host before restarting the agent",
             Self::Step { step, source } => system_hint(step, source),

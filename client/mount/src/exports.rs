@@ -2,8 +2,8 @@
 
 use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio, sync::Arc, time::Duration};
 
-use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Io, IoDone, Volume};
-use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
+use tidewater_client::{BlockDevice, Io, IoDone, Volume};
+use tidewater_proto::geometry::CHUNK_BYTES;
 use tokio::sync::Notify;
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     nbd,
     options::{Driver, Options},
     overlay::Overlay,
-    report,
+    partition, report,
     target::{Source, Target, Usage},
 };
 
@@ -92,8 +92,10 @@ impl Exports {
 
     pub(crate) async fn serve(volumes: Vec<(Disk, Usage)>, options: &Options) -> Result<Self> {
         let target = |usage| Target { source: Source { name: unique_name(), nbd: None }, usage };
-        let (disks, targets) =
-            volumes.into_iter().map(|(disk, usage)| (disk, target(usage))).unzip();
+        let (disks, targets) = volumes
+            .into_iter()
+            .map(|(disk, usage)| (disk.within(usage.partition), target(usage)))
+            .unzip();
         let mut this = Self::new(disks, targets, options.helper);
         if options.driver == Driver::Fuse {
             let created = fuse::create().context(step::FUSE)?;
@@ -113,6 +115,7 @@ impl Exports {
 
     /// Continues the work of a dead server, whose writes must be fenced by now. `fuse` is its FUSE connection.
     pub(crate) fn adopt(disk: Disk, target: Target, fuse: File, helper: Helper) -> Result<Self> {
+        let disk = disk.within(target.usage.partition);
         let Source { name, nbd } = target.source.clone();
         let mut this = Self::new(vec![disk.clone()], vec![target], helper);
         if let Some(index) = nbd {
@@ -169,30 +172,57 @@ pub(crate) async fn prepare(
 ) -> Result<(Disk, Usage)> {
     let formatted = format_if_blank(volume, directory, options).await?;
     let info = volume.info();
-    let head = volume.read_at(0, BLOCK_BYTES as u32).await?;
-    let found = Superblock::parse(&head);
+    let (usage, found) = examine(volume, directory, options).await?;
     let is_smaller = !info.read_only && found.is_some_and(|found| !found.fills(info.size_bytes));
-    let can_grow = match found.filter(|_| is_smaller) {
+    // A partition does not grow with its volume.
+    let is_partition = usage.partition.is_some();
+    let can_grow = match found.filter(|_| is_smaller && !is_partition) {
         Some(found) => has_missed_a_resize(volume, found).await?,
         None => false,
     };
+    let keeps_size = is_partition || is_smaller && !can_grow;
+    let usage = Usage { formatted, can_grow, keeps_size, ..usage };
+    let disk = Disk::new(Some(volume.clone()));
+    let needs_replay = info.read_only && !found.is_some_and(|found| found.is_clean);
+    if let Some(path) = overlay.filter(|_| needs_replay) {
+        return Ok((replay(disk, &usage, options, path).await?, usage));
+    }
+    let metadata = Metadata::protect(volume, usage.partition).await;
+    Arc::clone(&metadata).load(volume.clone()).await;
+    Ok((disk.tracking(metadata), usage))
+}
+
+/// Finds the file system to mount at `directory`.
+pub(crate) async fn examine(
+    device: &impl BlockDevice,
+    directory: &Path,
+    options: &Options,
+) -> Result<(Usage, Option<Superblock>)> {
+    let (partition, all) = Box::pin(partition::choose(device, options.partitions)).await?;
+    let found = Superblock::parse(&partition::head(device, partition).await?);
     let usage = Usage {
         directory: Some(directory.to_path_buf()),
         kind: found.map(|found| found.kind),
-        formatted,
-        can_grow,
-        keeps_size: is_smaller && !can_grow,
-        read_only: info.read_only,
+        read_only: device.info().read_only,
         options: options.mount_options.clone(),
+        // A partitioned image is usually another machine's disk.
+        is_untrusted: options.is_untrusted || partition.is_some(),
+        partition,
+        partitions: partition.map(|_| all),
+        ..Usage::default()
     };
-    let needs_replay = info.read_only && !found.is_some_and(|found| found.is_clean);
-    let Some(path) = overlay.filter(|_| needs_replay) else {
-        let metadata = Metadata::protect(volume).await;
-        Arc::clone(&metadata).load(volume.clone()).await;
-        return Ok((Disk::new(Some(volume.clone()), None).tracking(metadata), usage));
-    };
+    Ok((usage, found))
+}
+
+/// Replays the journal of a read-only disk into the file at `path`, and returns the disk with those changes.
+pub(crate) async fn replay(
+    disk: Disk,
+    usage: &Usage,
+    options: &Options,
+    path: &Path,
+) -> Result<Disk> {
     let overlay = Overlay::open(path).context(format!("create {}", path.display()))?;
-    let disk = Disk::new(Some(volume.clone()), Some(overlay));
+    let disk = disk.with_overlay(Some(overlay));
     let mut writable =
         Exports::serve(vec![(disk.writing_to_overlay(), usage.clone())], options).await?;
     let replayed =
@@ -202,7 +232,7 @@ pub(crate) async fn prepare(
     writable.unused().await;
     // The next device may get the same index.
     writable.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
-    Ok((disk, usage))
+    Ok(disk)
 }
 
 /// Whether a file system that is smaller than its volume has filled it at an earlier size. If those sizes are not

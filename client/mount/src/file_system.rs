@@ -1,4 +1,4 @@
-//! Recognises ext4 and XFS by their superblocks.
+//! Recognises ext4 and XFS by their superblocks, and other file systems by their signatures.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +8,27 @@ const XFS_GAP_BYTES: u64 = 16 << 20;
 const EXT4_NEEDS_RECOVERY: u32 = 0x4;
 const EXT4_HAS_ERRORS: u32 = 0x2;
 pub(crate) const EXT4_64_BIT: u32 = 0x80;
+
+/// Every signature lies within this distance from the start of its file system.
+pub(crate) const SIGNATURE_BYTES: u64 = 68 << 10;
+const SIGNATURES: [(usize, &[u8]); 10] = [
+    (0x10040, b"_BHRfS_M"),
+    (3, b"NTFS    "),
+    (3, b"EXFAT   "),
+    (54, b"FAT1"),
+    (82, b"FAT32"),
+    (0, b"hsqs"),                // SquashFS
+    (1024, b"\xe2\xe1\xf5\xe0"), // EROFS
+    (1024, b"\x10\x20\xf5\xf2"), // F2FS
+    (0x8001, b"CD001"),          // ISO 9660
+    (0x8001, b"BEA01"),          // UDF
+];
+
+/// Whether `head` is the start of a common file system.
+pub(crate) fn has_signature(head: &[u8]) -> bool {
+    let matches = |&(at, magic): &(usize, &[u8])| head.get(at..at + magic.len()) == Some(magic);
+    Superblock::parse(head).is_some() || SIGNATURES.iter().any(matches)
+}
 
 /// A file system that can be created and grown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Keeps an encrypted volume's master key for the processes that resume its mount.
+//! Keeps an encrypted volume's master key, or a backup's ticket, for the processes that resume its mount.
 //!
 //! They cannot unlock the volume again: the key file may have been a pipe, or its key may have been removed. The key is
 //! in a file that only root can read and that is never on a disk. Unlike a descriptor, the file also outlives the death
@@ -11,6 +11,7 @@ use std::{
     path::Path,
 };
 
+use tidewater_backup::Ticket;
 use tidewater_client::keys::VolumeKey;
 
 use crate::registry::{Entry, file};
@@ -23,6 +24,18 @@ fn is_in_memory(directory: &Path) -> io::Result<bool> {
 }
 
 pub(crate) fn store(entry: &Entry, key: &VolumeKey) -> io::Result<()> {
+    store_bytes(entry, key.expose().as_ref())
+}
+
+pub(crate) fn store_ticket(entry: &Entry, ticket: &Ticket) -> io::Result<()> {
+    store_bytes(entry, &serde_json::to_vec(ticket)?)
+}
+
+pub(crate) fn load_ticket(entry: &Entry) -> io::Result<Ticket> {
+    Ok(serde_json::from_slice(&fs::read(entry.path(file::KEY))?)?)
+}
+
+fn store_bytes(entry: &Entry, secret: &[u8]) -> io::Result<()> {
     let mut path = entry.path(file::KEY);
     if !is_in_memory(entry.directory())? {
         let shared = Path::new(SHARED_MEMORY);
@@ -35,7 +48,7 @@ pub(crate) fn store(entry: &Entry, key: &VolumeKey) -> io::Result<()> {
         path = target;
     }
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(key.expose().as_ref())
+    file.write_all(secret)
 }
 
 /// Returns `None` for a plain volume. If an encrypted volume's key is gone, the cluster refuses the attachment.

@@ -6,9 +6,11 @@
 //!
 //! [`Server`] serves one volume for the whole host, in a way that outlives the serving process, and [`list`] finds such
 //! mounts from other processes. [`SharedServer`] serves many volumes from one process, for a container orchestrator.
+//! [`serve_backup`] mounts a backup without a cluster.
 //! [`supervise`] runs a program in namespaces with its own mounts. All of them need root, and a binary that passes its
 //! arguments to [`run_helper`].
 
+mod backup;
 mod bind;
 mod compat;
 mod condition;
@@ -26,6 +28,7 @@ mod helper;
 mod idle;
 mod keeper;
 mod key;
+mod lifecycle;
 mod link;
 mod loop_device;
 mod metadata;
@@ -34,6 +37,7 @@ mod netlink;
 mod opener;
 mod options;
 mod overlay;
+mod partition;
 mod propagation;
 mod registry;
 mod report;
@@ -46,6 +50,7 @@ mod sys;
 mod target;
 mod trim;
 
+pub use backup::serve_backup;
 pub use bind::{Capacity, Count, is_mount_point, unbind};
 pub use control::{Mount, State, list, mounted_at, unmount};
 pub use error::Error;
@@ -53,6 +58,7 @@ pub use file_system::FileSystem;
 pub use freeze::Frozen;
 pub use helper::run_helper;
 pub use options::{Driver, Options};
+pub use partition::{Partition, Partitions};
 pub use propagation::would_propagate;
 pub use registry::SERVER_ROLE;
 pub use request::{Holder, Request};

@@ -11,7 +11,7 @@ use std::{
 
 use rustix::fs::{Mode, OFlags, major, minor};
 
-use crate::sys::ioctl;
+use crate::{partition::Partition, sys::ioctl};
 
 // From linux/loop.h.
 const LOOP_CTL_GET_FREE: u32 = 0x4c82;
@@ -19,7 +19,11 @@ const LOOP_CLR_FD: u32 = 0x4c01;
 const LOOP_SET_CAPACITY: u32 = 0x4c07;
 const LOOP_CONFIGURE: u32 = 0x4c0a;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
+const LO_FLAGS_PARTSCAN: u32 = 8;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
+// From linux/blkpg.h.
+const BLKPG: u32 = 0x1269;
+const BLKPG_ADD_PARTITION: u32 = 1;
 /// Another process may take a free loop device first.
 const LOOP_TRIES: usize = 64;
 
@@ -33,16 +37,56 @@ struct LoopConfig {
     after_flags: [u8; 240],
 }
 
+/// `struct blkpg_ioctl_arg`.
+#[repr(C)]
+struct PartitionRequest<'a> {
+    operation: u32,
+    flags: u32,
+    data_bytes: u32,
+    data: &'a PartitionData,
+}
+
+/// `struct blkpg_partition`.
+#[repr(C)]
+struct PartitionData {
+    offset: u64,
+    size_bytes: u64,
+    number: u32,
+    names: [u8; 128],
+}
+
+/// Creates the partitions' devices on a kernel that cannot parse their table, as in many microVMs.
+fn add_partitions(device: &File, partitions: &[Partition]) {
+    for &Partition { number, offset, size_bytes } in partitions {
+        let request = PartitionRequest {
+            operation: BLKPG_ADD_PARTITION,
+            flags: 0,
+            data_bytes: size_of::<PartitionData>() as u32,
+            data: &PartitionData { offset, size_bytes, number, names: [0; 128] },
+        };
+        // The kernel refuses a partition that it already has, or that overlaps another.
+        drop(ioctl(device, BLKPG, (&raw const request).expose_provenance()));
+    }
+}
+
 /// Attaches a loop device to the file `name` in the directory that is this process's standard input. With
-/// `autoclear`, the kernel frees the device when its last user, such as the returned file, is gone.
-pub(crate) fn attach(name: &str, read_only: bool, autoclear: bool) -> io::Result<(File, PathBuf)> {
+/// `autoclear`, the kernel frees the device when its last user, such as the returned file, is gone. With
+/// `partitions`, it also reads the partition table, and removes the partitions' devices together with this one.
+pub(crate) fn attach(
+    name: &str,
+    read_only: bool,
+    autoclear: bool,
+    partitions: Option<&[Partition]>,
+) -> io::Result<(File, PathBuf)> {
     let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
     let file = rustix::fs::openat(io::stdin(), name, access | OFlags::CLOEXEC, Mode::empty())?;
     let config = LoopConfig {
         fd: file.as_raw_fd() as u32,
         block_size: 512,
         before_flags: [0; 52],
-        flags: LO_FLAGS_DIRECT_IO | if autoclear { LO_FLAGS_AUTOCLEAR } else { 0 },
+        flags: LO_FLAGS_DIRECT_IO
+            | if autoclear { LO_FLAGS_AUTOCLEAR } else { 0 }
+            | if partitions.is_some() { LO_FLAGS_PARTSCAN } else { 0 },
         after_flags: [0; 240],
     };
     let control = File::open("/dev/loop-control")?;
@@ -54,7 +98,11 @@ pub(crate) fn attach(name: &str, read_only: bool, autoclear: bool) -> io::Result
         });
         match configured {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO)) => {}
-            other => return Ok((other?, path)),
+            Err(error) => return Err(error),
+            Ok(device) => {
+                add_partitions(&device, partitions.unwrap_or_default());
+                return Ok((device, path));
+            }
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
@@ -105,7 +153,7 @@ pub(crate) fn is_attached(device: u64, name: &str) -> bool {
 /// Creates a read-only loop device on top of `device`.
 pub(crate) fn attach_view(device: &Path) -> io::Result<PathBuf> {
     // An absolute name does not depend on the standard input.
-    Ok(attach(&device.to_string_lossy(), true, false)?.1)
+    Ok(attach(&device.to_string_lossy(), true, false, None)?.1)
 }
 
 /// The device that [`attach_view`] has created for `device`.

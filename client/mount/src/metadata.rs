@@ -15,7 +15,10 @@ use std::{
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, Volume};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
-use crate::file_system::{EXT4_64_BIT, FileSystem, Superblock};
+use crate::{
+    file_system::{EXT4_64_BIT, FileSystem, Superblock},
+    partition::Partition,
+};
 
 const EXT4_METADATA_CHECKSUMS: u64 = 0x400;
 const EXT4_EXTENT_MAGIC: u64 = 0xf30a;
@@ -29,6 +32,8 @@ const CHUNKS_MAX: usize = 1 << 20;
 /// The metadata of one mounted file system.
 #[derive(Default)]
 pub(crate) struct Metadata {
+    /// The file system's offset in the volume. The layout and the chunks are relative to it.
+    origin: u64,
     /// Holds `None` for an unknown file system.
     layout: OnceLock<Option<Layout>>,
     /// The chunks with blocks that ext4 has journalled.
@@ -36,7 +41,7 @@ pub(crate) struct Metadata {
 }
 
 struct Layout {
-    /// Byte ranges of the volume.
+    /// Byte ranges of the file system.
     journal: Vec<Range<u64>>,
     marks: Marks,
 }
@@ -49,15 +54,16 @@ enum Marks {
 
 impl Metadata {
     /// Lets the metadata of `volume` use the cluster's reserve. The caller must then [`load`](Self::load) it.
-    pub(crate) async fn protect(volume: &Volume) -> Arc<Self> {
-        let this = Arc::<Self>::default();
+    pub(crate) async fn protect(volume: &Volume, partition: Option<Partition>) -> Arc<Self> {
+        let origin = partition.map_or(0, |partition| partition.offset);
+        let this = Arc::new(Self { origin, ..Self::default() });
         let shared = Arc::clone(&this);
         volume.use_reserve_for(move |offset, data| shared.includes(offset, data)).await;
         this
     }
 
     pub(crate) async fn load(self: Arc<Self>, volume: Volume) {
-        let layout = Layout::read(&volume).await;
+        let layout = Layout::read(&volume, self.origin).await;
         self.layout.get_or_init(|| layout);
     }
 
@@ -69,6 +75,7 @@ impl Metadata {
     pub(crate) fn observe(&self, offset: u64, data: &[u8]) {
         let Some(Some(layout)) = self.layout.get() else { return };
         let Marks::Descriptors { block_bytes, tag_bytes, is_64_bit } = layout.marks else { return };
+        let offset = offset.saturating_sub(self.origin);
         if !layout.is_journal(offset, data) {
             return;
         }
@@ -94,6 +101,7 @@ impl Metadata {
     fn includes(&self, offset: u64, data: &[u8]) -> bool {
         let Some(layout) = self.layout.get() else { return true };
         let Some(layout) = layout else { return false };
+        let offset = offset.saturating_sub(self.origin);
         let is_marked = match &layout.marks {
             Marks::Descriptors { .. } => {
                 let end = (offset + data.len() as u64).div_ceil(CHUNK_BYTES);
@@ -108,22 +116,23 @@ impl Metadata {
 }
 
 impl Layout {
-    async fn read(volume: &impl BlockDevice) -> Option<Self> {
-        let head = volume.read_at(0, BLOCK_BYTES as u32).await.ok()?;
+    async fn read(volume: &impl BlockDevice, origin: u64) -> Option<Self> {
+        let head = volume.read_at(origin, BLOCK_BYTES as u32).await.ok()?;
         match Superblock::parse(&head)?.kind {
-            FileSystem::Ext4 => Self::of_ext4(volume, &head[1024..]).await,
+            FileSystem::Ext4 => Self::of_ext4(volume, origin, &head[1024..]).await,
             FileSystem::Xfs => Self::of_xfs(&head),
         }
     }
 
-    async fn of_ext4(volume: &impl BlockDevice, superblock: &[u8]) -> Option<Self> {
+    async fn of_ext4(volume: &impl BlockDevice, origin: u64, superblock: &[u8]) -> Option<Self> {
         let word = |at: usize| little(&superblock[at..at + 4]);
         let block_bytes = 1024_u64 << Some(word(0x18)).filter(|&shift| shift <= 6)?;
         // The superblock has a copy of the root of the journal's extent tree. One leaf holds the largest journal.
         let mut node = superblock[0x10c..0x148].to_vec();
         if little(&node[6..8]) == 1 {
             let leaf = little(&node[16..22]) * block_bytes;
-            node = volume.read_at(leaf, block_bytes as u32).await.ok()?.to_vec();
+            node =
+                volume.read_at(origin.checked_add(leaf)?, block_bytes as u32).await.ok()?.to_vec();
         }
         if little(&node[..2]) != EXT4_EXTENT_MAGIC || little(&node[6..8]) != 0 {
             return None;

@@ -10,6 +10,7 @@ use crate::{
     fuse,
     helper::Helper,
     netlink,
+    partition::Partitions,
 };
 
 /// How a volume becomes a block device.
@@ -64,6 +65,10 @@ pub struct Options {
     pub file_system: FileSystem,
     /// Comma-separated options for mount(8).
     pub mount_options: Option<String>,
+    /// How to treat a partition table.
+    pub partitions: Partitions,
+    /// Whether to mount with `nosuid,nodev`, as partitions and backups always are. The mount options can override both.
+    pub is_untrusted: bool,
     pub(crate) helper: Helper,
 }
 
@@ -76,6 +81,8 @@ impl Options {
             format: false,
             file_system: FileSystem::default(),
             mount_options: None,
+            partitions: Partitions::Ignore,
+            is_untrusted: false,
             helper,
         }
     }

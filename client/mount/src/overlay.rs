@@ -15,6 +15,8 @@ use bytes::Bytes;
 use tidewater_client::{BlockDevice, Io, IoDone};
 use tidewater_proto::geometry::SECTOR_BYTES;
 
+use crate::registry::{Entry, file};
+
 /// A sector's number, followed by its data.
 const RECORD_BYTES: usize = 8 + SECTOR_BYTES as usize;
 
@@ -42,6 +44,12 @@ impl Overlay {
             index.positions.insert(u64::from_le_bytes(sector), position);
         }
         Ok(Self { file, index: index.into() })
+    }
+
+    /// The overlay of a mount, if its first server has replayed a journal.
+    pub(crate) fn of(entry: &Entry) -> io::Result<Option<Self>> {
+        let path = entry.path(file::OVERLAY);
+        path.exists().then(|| Self::open(&path)).transpose()
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {

@@ -32,7 +32,7 @@ pub(crate) mod file {
     /// Changes whenever the idle time of a raw device starts again. An idle detach holds its lock.
     pub(crate) const RENEWED: &str = "renewed";
     pub(crate) const OVERLAY: &str = "overlay";
-    /// An encrypted volume's master key, or a link to it. Always in memory.
+    /// An encrypted volume's master key or a backup's ticket, or a link to it. Always in memory.
     pub(crate) const KEY: &str = "key";
     /// The size to which the device and its file system have grown.
     pub(crate) const GROWN: &str = "grown";
@@ -65,7 +65,8 @@ pub const SERVER_ROLE: &str = "__serve";
 pub(crate) const CLOSED: &str = "closed";
 
 /// Everything that a new server needs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "stored, so it only gains fields")]
 pub(crate) struct Record {
     /// The volume's name when it was attached.
     pub(crate) volume: String,
@@ -89,6 +90,21 @@ pub(crate) struct Record {
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,
+    /// A backup has no cluster and no attachment.
+    #[serde(default)]
+    pub(crate) is_backup: bool,
+}
+
+/// The stored form of a [`Record`].
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Stored<R> {
+    Plain(R),
+    /// Earlier releases cannot parse this form. They would ignore a new field, and then apply a partition's writes to
+    /// the start of its volume.
+    Nested {
+        version_2: R,
+    },
 }
 
 /// One of the two processes of a mount. Each holds the lock on its file, and writes its process id there.
@@ -153,6 +169,11 @@ impl Entry {
             return Ok(None);
         }
         Self::create(&prefix).map(Some)
+    }
+
+    /// Creates an entry that excludes no other, and returns it with the server's lock.
+    pub(crate) fn create_unclaimed() -> io::Result<(Self, File)> {
+        Self::create_in(Path::new(ROOT))
     }
 
     /// Creates an entry in the directory of a shared server, and returns it with the server's lock.
@@ -226,11 +247,18 @@ impl Entry {
     }
 
     pub(crate) fn record(&self) -> io::Result<Record> {
-        Ok(serde_json::from_slice(&fs::read(self.path(file::RECORD))?)?)
+        match serde_json::from_slice(&fs::read(self.path(file::RECORD))?)? {
+            Stored::Plain(record) | Stored::Nested { version_2: record } => Ok(record),
+        }
     }
 
     pub(crate) fn set_record(&self, record: &Record) -> io::Result<()> {
-        self.write(file::RECORD, serde_json::to_vec(record)?)
+        let stored = if record.is_backup || record.target.usage.partition.is_some() {
+            Stored::Nested { version_2: record }
+        } else {
+            Stored::Plain(record)
+        };
+        self.write(file::RECORD, serde_json::to_vec(&stored)?)
     }
 
     /// Records this process as the holder of `role`.

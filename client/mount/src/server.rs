@@ -6,11 +6,10 @@
 
 use std::{
     convert::Infallible,
-    fs::{self, File},
-    future::pending,
+    fs::File,
     io,
     num::NonZeroUsize,
-    path::{Path, PathBuf},
+    path::Path,
     process::Stdio,
     sync::Arc,
     thread,
@@ -21,36 +20,35 @@ use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
 };
 use tidewater_proto::{feature_level, tls};
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    backup,
     control::{self, Mount},
     disk::Disk,
     error::{Context as _, Error, Result},
     exports::{self, Exports, Pace},
     grow,
     handover::{self, HANDED_OVER},
-    helper::{Helper, Task, own_binary},
-    idle, keeper, key, link,
+    helper::{Task, own_binary},
+    idle, keeper, key,
+    lifecycle::{self, StopSignals, keep_keeper, mount_point},
+    link,
     metadata::Metadata,
-    nbd,
     options::Options,
     overlay::Overlay,
-    registry::{CLOSED, Entry, Record, Role, file},
+    partition::{self, Partitions},
+    registry::{Entry, Record, Role, file},
     report::Reporter,
     request::{Holder, Request},
     sys::set_io_flusher,
-    target::{Usage, mounted_device},
+    target::Usage,
 };
 
 /// Time allowed for the previous server to detach the volume after a plain `umount`.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(10);
+const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(1);
 /// The age of a request at which its mount is listed as stalled.
@@ -66,7 +64,7 @@ pub struct Server {
     /// Whether the cluster let a new server resume the attachment when this one started.
     can_resume: bool,
     /// SIGTERM and SIGINT, unless the process serves for a [`SharedServer`](crate::SharedServer).
-    signals: Option<[Signal; 2]>,
+    signals: StopSignals,
     /// A restarted server holds its lock as its standard input instead.
     _lock: Option<File>,
 }
@@ -95,47 +93,23 @@ fn open_options(
     Ok(options.take_over_own().failing_after_loss().io_timeout(Duration::MAX).resumable(state))
 }
 
-fn stop_signals() -> io::Result<[Signal; 2]> {
-    Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
-}
-
-/// Waits for SIGTERM or SIGINT, or forever in a process that does not handle them.
-async fn stop_requested(signals: &mut Option<[Signal; 2]>) {
-    let Some([terminate, interrupt]) = signals else { return pending().await };
-    tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
-}
-
 /// Attaches a volume. A signal cancels the attach, and releases an attachment that already exists.
 async fn attach(
     cluster: &Cluster,
     name: &str,
     open: Open,
-    signals: &mut Option<[Signal; 2]>,
+    signals: &mut StopSignals,
 ) -> Result<Volume> {
     let cancel = CancellationToken::new();
     let mut opening = Box::pin(cluster.volume(name).open(open.given_up_at(cancel.clone())));
     tokio::select! {
         opened = &mut opening => return Ok(opened?),
-        () = stop_requested(signals) => cancel.cancel(),
+        () = signals.received() => cancel.cancel(),
     }
     if let Ok(volume) = opening.await {
         drop(volume.close().await);
     }
     Err(Error::with_hint("it was interrupted", "run the command again"))
-}
-
-/// Creates the mount point and returns its canonical path.
-fn mount_point(given: &Path) -> Result<PathBuf> {
-    let directory = fs::create_dir_all(given).and_then(|()| given.canonicalize());
-    let directory = directory.context(format!("create {}", given.display()))?;
-    if directory.to_str().is_none() {
-        let reason = format!("{} is not valid UTF-8", directory.display());
-        return Err(Error::with_hint(reason, "choose another directory"));
-    }
-    if mounted_device(&directory)?.is_some() {
-        return Err(Error::AlreadyMounted(given.to_path_buf()));
-    }
-    Ok(directory)
 }
 
 /// A new mount takes over the attachment of an earlier one at the same place, which must not fence a file system
@@ -159,7 +133,7 @@ async fn claim(
             Some(directory) if began.elapsed() >= CLAIM_TIMEOUT => {
                 return Err(Error::StillInUse { volume, directory });
             }
-            Some(_) => sleep(5 * POLL).await,
+            Some(_) => sleep(CLAIM_PAUSE).await,
         }
     }
 }
@@ -174,15 +148,7 @@ impl Server {
         set_io_flusher(true);
         let mut server = Self::create(cluster, request, options, None).await?;
         // The file system is mounted now, so no failure may stop the server.
-        server.watch_keeper();
-        let began = Instant::now();
-        while server.record.can_hand_over
-            && !server.entry.process(Role::Keeper).is_some_and(|keeper| keeper.is_ready)
-            && began.elapsed() < KEEPER_TIMEOUT
-        {
-            sleep(POLL).await;
-        }
-        server.exports.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
+        lifecycle::start_keeper(&server.entry, &mut server.exports).await;
         if let Err(error) = server.publish_link() {
             // Nothing uses the device yet.
             let release = Task::Release(server.record.target.clone());
@@ -249,7 +215,8 @@ impl Server {
         let open = if request.take_over { open.take_over() } else { open };
         let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);
         // A signal must not kill the process while it has an attachment. A later one unmounts the volume at once.
-        let mut signals = shared.is_none().then(stop_signals).transpose()?;
+        let mut signals =
+            shared.is_none().then(StopSignals::listen).transpose()?.unwrap_or_default();
         let volume = attach(cluster, &request.volume, open, &mut signals).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
         let started = async {
@@ -257,6 +224,7 @@ impl Server {
             let mut exports =
                 export(&entry, &volume, directory.as_deref(), request, options).await?;
             exports.pace = pace;
+            let size = exports.targets[0].usage.partition.map_or(size, |part| part.size_bytes);
             let tls = tls::current().ok().flatten();
             let mut record = Record {
                 volume: request.volume.clone(),
@@ -270,6 +238,7 @@ impl Server {
                 is_movable,
                 waits_for_space: request.waits_for_space,
                 link,
+                is_backup: false,
                 detach_idle: request.detach_idle.filter(|_| is_raw),
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
@@ -313,12 +282,11 @@ impl Server {
             // The entry of an earlier release has no room reserved for this file.
             drop(record_session(entry, volume));
         }
-        let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
-        let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
+        let disk = Disk::new(volume).with_overlay(Overlay::of(entry)?);
         let disk = disk.movable_if(record.is_movable).waiting_for_space_if(record.waits_for_space);
         let mut disk = disk.recording_failures_in(entry);
         if let (Some(volume), Some(_)) = (disk.volume.clone(), &record.target.usage.directory) {
-            let metadata = Metadata::protect(&volume).await;
+            let metadata = Metadata::protect(&volume, record.target.usage.partition).await;
             // The superblock's segment may be down, which must not stall the others.
             tokio::spawn(Arc::clone(&metadata).load(volume));
             disk = disk.tracking(metadata);
@@ -327,7 +295,15 @@ impl Server {
         exports.pace = pace;
         entry.announce(Role::Server, true)?;
         let entry = entry.clone();
-        Ok(Self { cluster, entry, record, exports, can_resume: true, signals: None, _lock: None })
+        Ok(Self {
+            cluster,
+            entry,
+            record,
+            exports,
+            can_resume: true,
+            signals: StopSignals::default(),
+            _lock: None,
+        })
     }
 
     /// Describes the mount or device.
@@ -350,16 +326,6 @@ impl Server {
         (!self.can_resume).then_some("the cluster is below feature level 2")
     }
 
-    fn watch_keeper(&self) {
-        if !self.record.can_hand_over {
-            return;
-        }
-        let entry = self.entry.clone();
-        let helper = self.exports.helper;
-        let connection = self.exports.fuse.as_ref().map(|fuse| Arc::clone(&fuse.device));
-        keep_keeper(entry, connection, helper);
-    }
-
     /// Serves until the file system is unmounted or the device is detached, which SIGTERM and SIGINT also request.
     /// Then flushes and detaches the volume.
     pub async fn run(self) -> Result<()> {
@@ -372,26 +338,15 @@ impl Server {
             }
         };
         // No command can freeze the mounts of a shared server, which also reports their stalls itself.
-        let is_alone = signals.is_some();
+        let is_alone = signals.are_handled();
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
         let disk = &exports.disks[0];
         let withdrawal = reporter();
         // The owner of a shared server removes its movable devices when they are lost.
         let losses = (is_alone || !record.is_movable).then(reporter);
-        let release = async {
-            loop {
-                stop_requested(&mut signals).await;
-                let task = Task::Release(record.target.clone());
-                if let Err(error) = task.run_while_stopping(exports.helper).await {
-                    let line = error.explain("release", &record.volume) + "\n";
-                    drop(io::Write::write_all(&mut io::stderr(), line.as_bytes()));
-                }
-            }
-        };
         tokio::select! {
-            () = exports.unused() => {}
-            () = release => {}
+            () = lifecycle::released(&record, &exports, &mut signals) => {}
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
             never = watch_attachment(&entry, disk, losses, exports.pace) => match never {},
             never = handover::follow(&exports) => match never {},
@@ -406,22 +361,12 @@ impl Server {
         if matches!(closed, Err(Error::Lost(_))) {
             drop(timeout(TICK, withdrawal.withdraw()).await);
         }
-        let result = closed.as_ref().map_or_else(Error::with_causes, |()| CLOSED.to_owned());
-        drop(entry.overwrite(file::RESULT, &result));
-        entry.remove();
-        closed
+        lifecycle::finish(&entry, closed)
     }
 }
 
 fn record_session(entry: &Entry, volume: &Volume) -> io::Result<()> {
     entry.overwrite(file::SESSION, &volume.session().to_string())
-}
-
-fn keep_keeper(entry: Entry, connection: Option<Arc<File>>, helper: Helper) {
-    let watch = move || keeper::keep_running(&entry, Role::Keeper, connection.as_deref(), helper);
-    if let Err(error) = thread::Builder::new().name("keeper".to_owned()).spawn(watch) {
-        tracing::warn!(%error, "cannot start the mount's keeper");
-    }
 }
 
 async fn export(
@@ -434,8 +379,11 @@ async fn export(
     let (disk, usage) = if let Some(directory) = directory {
         exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
     } else {
-        let usage = Usage { read_only: volume.info().read_only, ..Usage::default() };
-        (Disk::new(Some(volume.clone()), None).movable_if(request.is_movable), usage)
+        // A partition has a page cache of its own, which a handover would leave stale.
+        let scans = options.partitions != Partitions::Ignore && !request.is_movable;
+        let partitions = if scans { partition::scan(volume).await } else { None };
+        let usage = Usage { read_only: volume.info().read_only, partitions, ..Usage::default() };
+        (Disk::new(Some(volume.clone())).movable_if(request.is_movable), usage)
     };
     let disk = disk.waiting_for_space_if(request.waits_for_space);
     Exports::serve(vec![(disk.recording_failures_in(entry), usage)], options).await
@@ -467,8 +415,11 @@ pub(crate) fn continue_alone(
         }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if record.is_backup {
+        return runtime.block_on(backup::resume(entry, record, connection));
+    }
     runtime.block_on(async {
-        let signals = handles_signals.then(stop_signals).transpose()?;
+        let signals = handles_signals.then(StopSignals::listen).transpose()?.unwrap_or_default();
         let cluster = Cluster::builder().endpoints(&record.endpoints).build();
         let mut server =
             Server::adopt(cluster.map_err(io::Error::other)?, entry, connection, Pace::PROMPT)

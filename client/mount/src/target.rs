@@ -15,11 +15,12 @@ use crate::{
     error::{Context as _, Error, Result, step},
     file_system::FileSystem,
     grow, loop_device, nbd,
+    partition::Partition,
     sys::unshare_mounts,
 };
 
 /// Identifies a served volume to the kernel.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Source {
     /// The name of the FUSE file or of the NBD backend, which is unique on the host.
     pub(crate) name: String,
@@ -71,9 +72,18 @@ pub(crate) struct Usage {
     pub(crate) keeps_size: bool,
     pub(crate) read_only: bool,
     pub(crate) options: Option<String>,
+    /// Whether set-user-ID programs and device nodes have no effect.
+    #[serde(default)]
+    pub(crate) is_untrusted: bool,
+    /// The partition that is mounted. The block device covers nothing else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<Partition>,
+    /// All partitions when the volume was attached, if its table was read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) partitions: Option<Vec<Partition>>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) source: Source,
     pub(crate) usage: Usage,
@@ -82,11 +92,16 @@ pub(crate) struct Target {
 impl Target {
     /// Returns the block device, and a file that keeps a new loop device attached.
     fn attach(&self, read_only: bool) -> Result<(Option<File>, PathBuf)> {
+        let is_raw = self.usage.directory.is_none();
+        let partitions = self.usage.partitions.as_deref().filter(|_| is_raw);
         if let Some(index) = self.source.nbd {
+            if partitions.is_some_and(|all| !all.is_empty()) {
+                // The driver reads the table when the device is first opened.
+                open(&nbd::path(index))?;
+            }
             return Ok((None, nbd::path(index)));
         }
-        let autoclear = self.usage.directory.is_some();
-        let attached = loop_device::attach(&self.source.name, read_only, autoclear);
+        let attached = loop_device::attach(&self.source.name, read_only, !is_raw, partitions);
         attached.map(|(held, path)| (Some(held), path)).context(step::LOOP_DEVICE)
     }
 
@@ -99,6 +114,9 @@ impl Target {
         if self.usage.kind == Some(FileSystem::Xfs) {
             // A snapshot or a clone has the UUID of its parent.
             mount.args(["-o", "nouuid"]);
+        }
+        if self.usage.is_untrusted {
+            mount.args(["-o", "nosuid,nodev"]);
         }
         mount.args(self.usage.options.iter().flat_map(|options| ["-o", options]));
         run(mount.arg(device).arg(directory)).map_err(|error| Error::Mount(error.into()))

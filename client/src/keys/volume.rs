@@ -81,6 +81,21 @@ impl VolumeKey {
         Some(Self { id, master: master.to_vec().into() })
     }
 
+    /// Opens the slots of the volume `name` that are stored outside a cluster, as in a backup.
+    pub async fn unlock(
+        name: &str,
+        slots: rpc::KeySlots,
+        secret: &Secret,
+    ) -> Result<Self, MetaError> {
+        let keys = rpc::VolumeKeys { keys: Some(slots), ..rpc::VolumeKeys::default() };
+        Ok(Self::of(&Keyring::parse(name, keys).unlock(secret).await?))
+    }
+
+    /// Decrypts the sectors that the volume stores at `offset`.
+    pub fn decrypt(&self, offset: u64, stored: &[u8]) -> Vec<u8> {
+        self.cipher().decrypt(offset, stored)
+    }
+
     fn cipher(&self) -> Xts {
         let key = |purpose| Zeroizing::new(derive(&self.master, &[], purpose));
         Xts::new(&key("volume data"), &key("volume tweak"))
@@ -164,15 +179,17 @@ impl Keyring {
             let request = rpc::GetVolumeRequest { name: name.to_owned() };
             async move { KeysClient::new(channel).get_keys(request).await }
         };
-        let rpc::VolumeKeys { volume, generation, keys } =
-            meta.call_service(timeouts, call).await?;
+        Ok(Self::parse(name, meta.call_service(timeouts, call).await?))
+    }
+
+    fn parse(name: &str, rpc::VolumeKeys { volume, generation, keys }: rpc::VolumeKeys) -> Self {
         let rpc::KeySlots { master_id, slots } = keys.unwrap_or_default();
         let parse = |text: String| {
             let slot = serde_json::from_str(&text).ok();
             (text, slot)
         };
         let slots = slots.into_iter().map(parse).collect();
-        Ok(Self { name: name.to_owned(), volume, generation, master_id, slots })
+        Self { name: name.to_owned(), volume, generation, master_id, slots }
     }
 
     fn well_formed(&self) -> Vec<&Slot> {

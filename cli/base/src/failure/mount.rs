@@ -9,6 +9,9 @@ use super::{Code, Failure};
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        if let Error::Backup(error) = error {
+            return error.into();
+        }
         let code = match &error {
             Error::Open(error) => return GatewayError::from(error.clone()).into(),
             Error::AlreadyAttached(_)
@@ -21,7 +24,7 @@ impl From<Error> for Failure {
                 Code::Conflict
             }
             Error::NotResumed(_) | Error::StillAttached => Code::TimedOut,
-            Error::NotMounted(_) => Code::NotFound,
+            Error::NotMounted(_) | Error::NoPartition { .. } => Code::NotFound,
             Error::NoDriver | Error::NotRoot | Error::Config(ConfigError::ZeroTime) => Code::Usage,
             // These messages start with a setting, which is named like its flag.
             Error::Config(error) => return Self::new(Code::Usage, format!("--{error}")),

@@ -49,7 +49,7 @@ fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Er
 }
 
 impl Location {
-    fn resolve(&self) -> tidewater_backup::Location {
+    pub(super) fn resolve(&self) -> tidewater_backup::Location {
         tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref())
     }
 

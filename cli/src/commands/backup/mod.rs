@@ -4,6 +4,7 @@ mod args;
 pub(super) mod create;
 mod destination;
 mod key;
+pub(crate) mod mount;
 pub(super) mod policy;
 mod restore;
 pub(crate) mod slots;
@@ -188,7 +189,7 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
         );
     }
     for id in &pruned.spared_backups {
-        eprintln!("note: backup {id} is kept, because it is being restored");
+        eprintln!("note: backup {id} is kept, because it is being restored or is mounted");
     }
     context.output.one(&pruned)
 }

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::builder::NonEmptyStringValueParser;
-use tidewater_mount::{Options, Request};
+use tidewater_mount::{Options, Partitions, Request};
 
 use super::DeviceView;
 use crate::{
@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// Detach the device once nothing has used it for this long, at least 1s
     #[arg(long, value_name = "DURATION")]
     detach_idle: Option<Span>,
+    /// Create no devices for the partitions, as suits the disk of a guest
+    #[arg(long)]
+    no_partitions: bool,
     #[command(flatten)]
     scope: ScopeFlags,
 }
@@ -87,8 +90,9 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             return context.output.one(&DeviceView::from(mount));
         }
     }
-    let options = Options::new(driver, helper::command);
-    serve(context, &args.serving, &args.scope, request, &options, |server| {
+    let mut options = Options::new(driver, helper::command);
+    options.partitions = if args.no_partitions { Partitions::Ignore } else { Partitions::Detect };
+    serve(context, &args.serving.server, &args.scope, request, &options, |server| {
         context.output.one(&DeviceView::from(server.describe()))
     })
     .await

@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use self::restores::being_restored;
 pub use self::restores::protect;
+pub(crate) use self::restores::{being_restored, protect_mount};
 use self::{
     files::{GUARD, LOCKS, LockFiles, heartbeat_path, intent_path},
     owner::Owner,
@@ -63,9 +63,13 @@ pub struct Lock<'a> {
 
 impl<'a> Lock<'a> {
     fn new(repository: &'a Repository, extension: &str) -> Self {
+        Self::with_id(repository, rand::random(), extension)
+    }
+
+    fn with_id(repository: &'a Repository, id: u128, extension: &str) -> Self {
         Self {
             repository,
-            path: format!("{LOCKS}/{:032x}.{extension}", rand::random::<u128>()),
+            path: format!("{LOCKS}/{id:032x}.{extension}"),
             has_file: Cell::new(false),
             has_heartbeat: Cell::new(false),
             locked_file: OnceCell::new(),

@@ -1,4 +1,4 @@
-//! Keeps prunes from removing the backups that are being restored. A restore excludes no other command.
+//! Keeps prunes from removing the backups that are being restored or are mounted. Neither excludes another command.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,10 +26,35 @@ pub async fn protect<T>(
     warn: impl FnOnce(Error),
     work: impl Future<Output = T>,
 ) -> T {
-    let lock = Lock::new(repository, RESTORE);
     let backups = backups.iter().map(|backup| backup.id.clone()).collect();
-    let content = format::json(&Restore { owner: Owner::current(), backups });
-    match repository.put_record(&lock.path, content).await {
+    let restore = Restore { owner: Owner::current(), backups };
+    hold(Lock::new(repository, RESTORE), &restore, warn, work).await
+}
+
+/// Like [`protect`], for the successive servers of a mount, which share the lock `id`.
+pub(crate) async fn protect_mount<T>(
+    repository: &Repository,
+    backup: &Backup,
+    id: u128,
+    warn: impl FnOnce(Error),
+    work: impl Future<Output = T>,
+) -> T {
+    // Without a process id, a prune cannot take the death of one server for the end of the mount.
+    let owner = Owner { pid: 0, started: None, ..Owner::current() };
+    let restore = Restore { owner, backups: vec![backup.id.clone()] };
+    let lock = Lock::with_id(repository, id, RESTORE);
+    // An earlier server's file needs heartbeats even if the store refuses to replace it.
+    lock.has_file.set(repository.store.exists(&lock.path).await.unwrap_or(true));
+    hold(lock, &restore, warn, work).await
+}
+
+async fn hold<T>(
+    lock: Lock<'_>,
+    restore: &Restore,
+    warn: impl FnOnce(Error),
+    work: impl Future<Output = T>,
+) -> T {
+    match lock.repository.put_record(&lock.path, format::json(restore)).await {
         Ok(()) => lock.has_file.set(true),
         Err(error) => warn(error),
     }

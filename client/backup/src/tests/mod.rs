@@ -6,6 +6,7 @@ mod locks;
 mod mock;
 mod order;
 mod policy;
+mod reader;
 mod s3;
 mod standby;
 

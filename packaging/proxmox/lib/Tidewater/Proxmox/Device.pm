@@ -55,6 +55,7 @@ my sub attach_command ($disk, $snapname) {
     return (
         qw(volume device attach),
         @source,
+        '--no-partitions',
         '--program=vm/' . $disk->owner,
         '--link=' . $disk->path($snapname),
         "--detach-idle=${IDLE_SECONDS}s",
