@@ -69,6 +69,7 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     let entries = applied(&scene) - before;
     assert!(entries < SEGMENTS / 2, "the failover took {entries} log entries");
     write_all(&scene, 2);
+    let before_repair = applied(&scene).to_string();
     scene.cluster.restart(killed).expect("restarted");
     scene.await_full_redundancy();
 
@@ -77,10 +78,17 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     let summaries = events.iter().filter(|event| event.subject.ends_with(" segments"));
     let kinds: BTreeSet<_> = summaries.map(|event| event.kind.as_str()).collect();
     assert!(kinds.contains("member-promoted"), "summarised: {kinds:?}");
-    let table = tidewater(&["event", "list", "--endpoint", &scene.cluster.endpoints()[0]])
-        .expect_code(0)
-        .stdout;
-    let repairs = table.lines().filter(|row| row.contains("a server returned"));
+    let table = tidewater(&[
+        "event",
+        "list",
+        "--after",
+        &before_repair,
+        "--endpoint",
+        &scene.cluster.endpoints()[0],
+    ])
+    .expect_code(0)
+    .stdout;
+    let repairs = table.lines().filter(|row| row.contains("had to catch up"));
     assert_eq!(repairs.count(), 1, "the repair is one row: {table}");
 
     // A hung server keeps its connections open.

@@ -32,8 +32,17 @@ impl Episode<'_> {
         self.active_ms.abs_diff(time_ms) <= PAUSE_MS_MAX
     }
 
+    /// The replicas that a replication has added. A second attempt on the same server does not count.
+    fn replicas(&self) -> u64 {
+        let mut seen = BTreeSet::new();
+        let distinct = self.events.iter().filter(|one| {
+            one.burst.is_some() || seen.insert((&one.event.subject, one.capture("servers")))
+        });
+        distinct.map(Parsed::changes).sum()
+    }
+
     fn message(&self) -> String {
-        let started: u64 = self.events.iter().map(Parsed::changes).sum();
+        let started = self.replicas();
         let phrase = self.events[0].phrase;
         let (phrase, remark) = match (self.caught_up, self.retired) {
             (0, _) => (phrase, String::new()),

@@ -151,7 +151,7 @@ pub(super) fn reason<'a>(kind: &str, stored: &'a str) -> Option<&'a str> {
         "primary is dead" => "the primary's server was down",
         "learner is dead" => "the new replica's server was down",
         "member is gone" => "a replica was missing",
-        "former member is back" => "a server returned with an outdated replica",
+        "former member is back" => "an outdated replica had to catch up",
         REPLACED => "enough other replicas exist",
         other => other,
     })

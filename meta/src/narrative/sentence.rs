@@ -59,7 +59,7 @@ impl<'a> Parsed<'a> {
         Some(topic)
     }
 
-    fn capture(&self, name: &str) -> &'a str {
+    pub(super) fn capture(&self, name: &str) -> &'a str {
         self.captures.iter().find(|(own, _)| *own == name).map_or("", |&(_, value)| value)
     }
 

@@ -42,6 +42,8 @@ fn a_slow_repair_is_one_row_that_shows_its_progress() {
     let events = repair(60);
     let done = r#"Replicated 60 segments of volume "db" to s4, and retired 60 old replicas: a replica was missing."#;
     assert_eq!(messages(&events), [done]);
+    let retried = [&events[..1], &events[..]].concat();
+    assert_eq!(messages(&retried), [done]);
     let running = r#"Started to replicate 3 segments of volume "db" to s4, with 2 of 3 complete: a replica was missing."#;
     assert_eq!(messages(&events[..7]), [running]);
 }

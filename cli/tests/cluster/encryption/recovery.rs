@@ -17,7 +17,7 @@ fn one_server() -> ClusterSpec {
 }
 
 #[test]
-fn backups_and_standbys_hold_ciphertext_and_the_keys_of_their_time() {
+fn backups_and_standbys_hold_ciphertext_and_follow_a_change_of_keys() {
     let a = Site::start(one_server());
     let b = Site::start(one_server());
     let repository = a.home.path().join("repository");
