@@ -27,12 +27,16 @@ use crate::{
 const COMMANDS_MAX: usize = 16;
 /// Maximum concurrent listings of backups. They count separately, because a repository may hang.
 const LISTINGS_MAX: usize = 4;
+/// Maximum tasks that run or await a listing.
+const WAITERS_MAX: usize = 64;
 /// Short, so that the page soon reports an unreachable cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Just below the pages' refresh period, so that one tab sees a new answer each time.
 pub(super) const FAST: Duration = Duration::from_millis(1_900);
 const SLOW: Duration = Duration::from_secs(10);
+/// A listing reads the manifests of a repository, whose provider may charge for each request.
+const LISTING: Duration = Duration::from_mins(1);
 
 /// Each view, its command and the time for which its answer is shared. The request's `name` takes the place of
 /// `NAME`, as one argument.
@@ -68,6 +72,7 @@ pub(super) struct Api {
     pub(super) cache: Cache,
     pub(super) repositories: Repositories,
     listings: Arc<Semaphore>,
+    waiters: Arc<Semaphore>,
     permits: Arc<Semaphore>,
 }
 
@@ -82,6 +87,7 @@ impl Api {
             cache: Cache::default(),
             repositories,
             listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
+            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
             permits: Arc::new(Semaphore::new(COMMANDS_MAX)),
         })
     }
@@ -90,13 +96,12 @@ impl Api {
         &self.context.cluster
     }
 
-    async fn answer(&self, name: &str, parameters: &Parameters) -> Answer {
+    async fn answer(self: &Arc<Self>, name: &str, parameters: &Parameters) -> Answer {
         if name == "repositories" {
             return self.cache.get(name.to_owned(), FAST, Box::pin(self.repository_list())).await;
         }
         if name == "backups" {
-            let key = format!("{name} {parameters:?}");
-            return self.cache.get(key, SLOW, Box::pin(self.backups(parameters))).await;
+            return Arc::clone(self).backups(parameters.clone()).await;
         }
         if let Some(view) = View::named(name) {
             let key = format!("{view:?} {parameters:?}");
@@ -125,7 +130,18 @@ impl Api {
         }
     }
 
-    async fn backups(&self, parameters: &Parameters) -> Answer {
+    /// Lists in a task of its own. A large repository may outlast the request, and a later request then gets the answer.
+    async fn backups(self: Arc<Self>, parameters: Parameters) -> Answer {
+        let waiter = Arc::clone(&self.waiters).acquire_owned().await.expect("never closed");
+        let listing = tokio::spawn(async move {
+            let _waiter = waiter;
+            let key = format!("backups {:?} {:?}", parameters.repo, parameters.name);
+            self.cache.get(key, LISTING, Box::pin(self.list_backups(&parameters))).await
+        });
+        listing.await.unwrap_or_else(|error| refusal(&anyhow::Error::from(error).into()))
+    }
+
+    async fn list_backups(&self, parameters: &Parameters) -> Answer {
         if let Err(failure) = self.repositories.check(self.cluster(), &parameters.repo).await {
             return refusal(&failure);
         }

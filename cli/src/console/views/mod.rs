@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The query string of a request.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Parameters {
     pub(super) name: Option<String>,

@@ -108,7 +108,7 @@ fn an_admin_acts_over_https_by_keyboard_and_at_a_phones_width() {
     operate_hosts(&page, &shell);
     let recorded = actors(&shell, "console-action");
     assert!(
-        recorded.len() >= 18 && recorded.iter().all(|actor| actor == "admin:bob"),
+        recorded.len() == 19 && recorded.iter().all(|actor| actor == "admin:bob"),
         "{recorded:?}"
     );
     act_from_another_port(&page);
@@ -169,9 +169,9 @@ fn recover_data(page: &Page, shell: &Shell) {
     browser.press("b");
     browser.await_text("dialog code", &["tidewater snapshot rollback db@before --confirm db"]);
     page.submit("snapshot-rollback");
-    page.act("policy-add", "db", &[]);
-    browser.await_text("[aria-label=Protection]", &["standard"]);
     page.act("snapshot-clone", "before", &[("name", "cloned")]);
+    page.act("policy-add", "cloned", &[]);
+    browser.await_text("[aria-label=Protection]", &["standard"]);
 
     page.visit("backups", &["tidewater backup mount"]);
     page.check_layout("backups");

@@ -11,6 +11,7 @@ const notices = /** @type {HTMLElement} */ (document.querySelector("#notices"));
 export function showDialog(title, ...content) {
   dialog.replaceChildren(element("div", { class: "stack" }, element("h2", { id: "dialog-title" }, title), content));
   dialog.showModal();
+  dialog.scrollTop = 0;
 }
 
 /** @type {(text: string) => HTMLElement} */

@@ -10,6 +10,8 @@ import { closeButton, dialog, notify, showDialog } from "./dialog.js";
 import { drawFields, readFields } from "./fields.js";
 
 const PREVIEW_DELAY_MS = 100;
+/** Ends the CLI's usage errors, and does not apply to a form. */
+const HELP_HINT = "For more information, try '--help'.";
 const UNKNOWN = "The action may still take effect; see Jobs and Events before you repeat it.";
 
 /** @type {(action: Action, values: Values, report: (text: string) => void) => Promise<Outcome>} */
@@ -20,7 +22,7 @@ async function execute({ id }, values, report) {
     command = started.command;
     for (;;) {
       const progress = await post(`await/${started.run}`);
-      if (progress.succeeded !== null) return { ...progress, command };
+      if (progress.succeeded !== null) return { ...progress, command, stderr: progress.stderr.replace(HELP_HINT, "") };
       report(progress.stderr);
     }
   } catch (error) {
