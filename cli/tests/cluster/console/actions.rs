@@ -102,17 +102,13 @@ fn an_admin_acts_over_https_by_keyboard_and_at_a_phones_width() {
     browser.await_text("#account", &["admin:bob"]);
     assert_eq!(browser.evaluate("location.hash"), "#overview");
 
-    protect_a_new_volume(&page, &shell);
+    create_a_volume(&page);
     recover_data(&page, &shell);
     use_the_trash(&page);
     operate_hosts(&page, &shell);
-    let recorded = actors(&shell, "console-action");
-    assert!(
-        recorded.len() == 19 && recorded.iter().all(|actor| actor == "admin:bob"),
-        "{recorded:?}"
-    );
     act_from_another_port(&page);
-    assert_eq!(actors(&shell, "console-action"), recorded);
+    assert_eq!(actors(&shell, "console-action"), ["admin:bob"; 15]);
+    edit_policies(&page, &shell);
 
     page.visit("volumes", &["Create volume"]);
     browser.focus("#account button");
@@ -120,7 +116,7 @@ fn an_admin_acts_over_https_by_keyboard_and_at_a_phones_width() {
     browser.await_true("!document.querySelector('[data-action]')");
 }
 
-fn protect_a_new_volume(page: &Page, shell: &Shell) {
+fn create_a_volume(page: &Page) {
     let browser = &page.browser;
     browser.await_text("main[aria-busy=false]", &["Create volume"]);
     page.check_layout("get-started");
@@ -133,6 +129,18 @@ fn protect_a_new_volume(page: &Page, shell: &Shell) {
     page.fill("size", "8MiB");
     page.submit("volume-create");
 
+    page.act("volume-resize", "volume", &[("size", "+8MiB")]);
+    page.act("volume-set", "volume", &[("iops-limit", "5k")]);
+    browser.await_text("main", &["of 16 MiB", "5,000 IOPS"]);
+    page.open("volume-set", "5000");
+    browser.press(ESCAPE);
+    browser.await_true("document.activeElement.dataset.action === 'volume-set'");
+}
+
+fn edit_policies(page: &Page, shell: &Shell) {
+    let browser = &page.browser;
+    page.visit("volumes", &[VOLUME]);
+    browser.follow(VOLUME);
     browser.await_text("main[aria-busy=false]", &[VOLUME, "No policy"]);
     browser.tab_to("[data-action=policy-create]");
     browser.press(ENTER);
@@ -142,18 +150,17 @@ fn protect_a_new_volume(page: &Page, shell: &Shell) {
     browser.await_text("[aria-label^=Snapshots]", &["policy standard", "tidewater snapshot mount"]);
     page.check_layout("protected");
 
-    page.act("volume-resize", "volume", &[("size", "+8MiB")]);
-    page.act("volume-set", "volume", &[("iops-limit", "5k")]);
-    browser.await_text("main", &["of 16 MiB", "5,000 IOPS"]);
-    page.open("volume-set", "5000");
-    browser.press(ESCAPE);
-    browser.await_true("document.activeElement.dataset.action === 'volume-set'");
-
     page.visit("policies", &[VOLUME]);
     page.act("policy-set", "standard", &[("schedule", "02:00, 14:00"), ("confirm", "standard")]);
     browser.await_text("main", &["at 02:00, 14:00", "24 hourly, 14 daily"]);
     page.check_layout("policies");
     assert_eq!(output(shell, "tidewater policy show standard")["volumes"], json!([VOLUME]));
+
+    page.visit("volumes/cloned", &["No policy"]);
+    page.act("policy-add", "cloned", &[]);
+    browser.await_text("[aria-label=Protection]", &["standard"]);
+    page.visit("policies", &["standard"]);
+    page.act("policy-delete", "standard", &[("yes", "standard")]);
 }
 
 fn recover_data(page: &Page, shell: &Shell) {
@@ -170,8 +177,6 @@ fn recover_data(page: &Page, shell: &Shell) {
     browser.await_text("dialog code", &["tidewater snapshot rollback db@before --confirm db"]);
     page.submit("snapshot-rollback");
     page.act("snapshot-clone", "before", &[("name", "cloned")]);
-    page.act("policy-add", "cloned", &[]);
-    browser.await_text("[aria-label=Protection]", &["standard"]);
 
     page.visit("backups", &["tidewater backup mount"]);
     page.check_layout("backups");
@@ -182,8 +187,6 @@ fn recover_data(page: &Page, shell: &Shell) {
             &format!("tidewater volume export {volume} {volume}.raw && cmp data {volume}.raw"),
         );
     }
-    page.visit("policies", &["standard"]);
-    page.act("policy-delete", "standard", &[("yes", "standard")]);
 }
 
 fn use_the_trash(page: &Page) {
