@@ -14,8 +14,8 @@ use tidewater_proto::meta_client::store;
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
-        health, host, job, join, join_token, migration, node, predict, program, quota, schedule,
-        segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
+        health, host, job, join, join_token, migration, node, policy, predict, program, quota,
+        schedule, segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     console,
     failure::{Code, Failure},
@@ -113,6 +113,9 @@ enum Noun {
     /// Follow another cluster's backups, and fail over between sites
     #[command(subcommand)]
     Standby(standby::Verb),
+    /// Protect volumes with scheduled snapshots and backups
+    #[command(subcommand)]
+    Policy(policy::Verb),
     /// Cap the provisioned size of volumes
     #[command(subcommand)]
     Quota(quota::Verb),
@@ -410,6 +413,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Backup(BackupVerb::Once(verb)) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
+            Noun::Policy(verb) => Box::pin(policy::run(&context, verb)).await,
             Noun::Quota(verb) => quota::run(&context, verb).await,
             Noun::Job(verb) => job::run(&context, verb).await,
             Noun::JoinToken(verb) => join_token::run(&context, verb).await,

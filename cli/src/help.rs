@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings of `tidewater --help` and their commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
     ("First steps", &["demo", "up", "setup", "join", "status", "volume"]),
-    ("Data protection", &["snapshot", "backup", "standby"]),
+    ("Data protection", &["policy", "snapshot", "backup", "standby"]),
     ("Clients and programs", &["gateway", "attach", "vm", "program", "agent", "redirector"]),
     ("Monitoring", &["health", "top", "metrics", "slo", "event", "job", "console"]),
     (
@@ -37,6 +37,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("up", "--dir tidewater-data"),
     ("setup", "--disk /srv/nvme0 --disk /srv/disk1:hdd"),
     ("join", "TOKEN --disk /srv/nvme0"),
+    ("policy create", "standard --prefix prod/ --every 1h --keep-hourly 24 --keep-daily 14"),
+    ("policy set", "standard --keep-daily 7 --dry-run"),
     ("status", "--endpoint node1:7400,node2:7400"),
     ("volume create", "disk --size 10GiB"),
     ("volume list", "-o json"),

@@ -16,6 +16,7 @@ mod large;
 mod limits;
 mod migration;
 mod mount;
+mod policy;
 mod predict;
 mod probes;
 mod renewal;
@@ -70,6 +71,8 @@ pub(crate) enum Feature {
     Migration(migration::Args),
     /// A FUSE mount against the gateway, and the pauses when its server is killed
     Mount(mount::Args),
+    /// Policies: the time of a round over many volumes
+    Policy(policy::Args),
     /// Prediction: early moves, SLO violations, and the cost of forecasts
     Predict(predict::Args),
     /// The CPU time that idle chunkservers spend on probing each other
@@ -119,6 +122,7 @@ impl Feature {
             Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),
+            Self::Policy(args) => policy::run(args),
             Self::Predict(args) => predict::run(args),
             Self::Probes(args) => probes::run(args),
             Self::Scale(args) => scale::run(args),

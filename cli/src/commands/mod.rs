@@ -26,6 +26,7 @@ pub(crate) mod migration;
 pub(crate) mod mount;
 mod new_volume;
 pub(crate) mod node;
+pub(crate) mod policy;
 pub(crate) mod predict;
 pub(crate) mod program;
 pub(crate) mod quota;

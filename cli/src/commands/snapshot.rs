@@ -104,7 +104,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         size: Option<ByteSize>,
     },
-    /// Take snapshots periodically
+    /// Take snapshots of one volume at one interval; see also `tidewater policy`
     #[command(subcommand)]
     Schedule(ScheduleVerb),
 }
@@ -234,7 +234,17 @@ async fn schedule(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> 
             // An interval of 0 would remove the schedule.
             let every_ms = (every.0.as_millis() as u64).max(1);
             let schedule = rpc::SnapshotSchedule { volume, every_ms, keep };
+            let earlier = context.cluster.list_snapshot_schedules(rpc::Empty {}).await?.schedules;
             context.cluster.set_snapshot_schedule(schedule.clone()).await?;
+            if let Some(old) =
+                earlier.iter().find(|old| old.volume == schedule.volume && **old != schedule)
+            {
+                let every = Span(Duration::from_millis(old.every_ms));
+                eprintln!(
+                    "warning: this replaces the schedule `--every {every} --keep {}`; for several, use `tidewater policy`",
+                    old.keep
+                );
+            }
             context.output.one(&ScheduleView::from(schedule))
         }
         ScheduleVerb::List => {
@@ -263,6 +273,9 @@ struct SnapshotView {
     state: &'static str,
     created: String,
     scheduled: bool,
+    /// The policy that created the snapshot.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    policy: String,
     /// The program that created the snapshot.
     #[serde(skip_serializing_if = "String::is_empty")]
     owner: String,
@@ -277,8 +290,10 @@ impl From<rpc::Snapshot> for SnapshotView {
             rpc::SnapshotState::Incomplete => "incomplete",
         };
         let created = time(snapshot.created_ms);
-        let rpc::Snapshot { id, volume, name, size_bytes, scheduled, owner, clones, .. } = snapshot;
-        Self { id, volume, name, size_bytes, state, created, scheduled, owner, clones }
+        let rpc::Snapshot {
+            id, volume, name, size_bytes, scheduled, policy, owner, clones, ..
+        } = snapshot;
+        Self { id, volume, name, size_bytes, state, created, scheduled, policy, owner, clones }
     }
 }
 

@@ -264,8 +264,16 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
         Verb::Resize { name, size } => resize(context, name, size).await,
         Verb::Rename { name, to } => {
+            let policies = super::policy::covering(&context.cluster, &name).await;
             let request = rpc::RenameVolumeRequest { name, to };
             let renamed = context.cluster.rename_volume(request).await?;
+            for policy in
+                &policies - &super::policy::covering(&context.cluster, &renamed.name).await
+            {
+                eprintln!(
+                    "warning: policy {policy:?} no longer covers the volume; see `tidewater policy add`"
+                );
+            }
             if !renamed.attachments.is_empty() {
                 eprintln!(
                     "warning: the volume is attached; a gateway's client that reconnects under the old name loses its disk"

@@ -6,6 +6,7 @@ mod cost;
 mod database;
 mod faults;
 pub(crate) mod jobs;
+pub(crate) mod policies;
 mod standby;
 
 use std::{

@@ -476,6 +476,20 @@ findings! {
         source: NodeTask,
         remedy: "Report the failure as a bug, with the meta leader's log.",
     }
+    /// A policy's snapshot has waited for its backup for half an interval.
+    PolicyBackupOverdue = "POLICY_BACKUP_OVERDUE" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Run `tidewater backup schedule --policies` for the policy's repository, or read its log.",
+    }
+    /// A policy took no snapshot between two of its scheduled times.
+    PolicyMissed = "POLICY_MISSED" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Look for an outage or a clock step at that time. The warning ends by itself.",
+    }
     /// A program is serving, but no standby could take over.
     ProgramNoStandby = "PROGRAM_NO_STANDBY" {
         severity: Warning,

@@ -1,33 +1,33 @@
-//! Runs the snapshot schedules on the leader, and reports those that fail.
+//! Runs the policies and snapshot schedules on the leader, and reports those that fail.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream};
-use tidewater_proto::ids::VolumeId;
-use tokio::time::sleep;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
 
 use super::snapshot::{Snapshotter, create};
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings},
     health::detector::Millis,
-    schedule::{
-        retention::Retention,
-        snapshot::{Due, due},
+    schedule::protection::{
+        Run, RunKey,
+        findings::{Readers, lapses},
+        plan,
     },
-    state::{
-        apply::snapshot::check_begin,
-        command::Command,
-        snapshot::{Begin, Op},
-    },
+    state::apply::snapshot::check_begin,
 };
 
 const TICK: Duration = Duration::from_millis(250);
-/// Scheduled snapshots taken at a time.
-const CONCURRENT_MAX: usize = 8;
+/// With many snapshots, the pause between plans grows to this multiple of the time that a plan takes.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Volumes or groups that are worked on at a time.
+const CONCURRENT_MAX: usize = 32;
 /// Backoff after a snapshot failed midway. It is long because each attempt pauses the volume's writes.
 const CUT_BACKOFF: Millis = 60_000;
 /// Backoff after a failure that did not pause writes.
@@ -39,72 +39,101 @@ struct Failed {
     retry_at: Millis,
 }
 
+#[derive(Default)]
+struct Queue {
+    /// The most urgent run is last.
+    waiting: Vec<Run>,
+    running: BTreeSet<RunKey>,
+    failed: BTreeMap<RunKey, Failed>,
+    readers: Readers,
+}
+
+impl Queue {
+    /// Replaces the waiting runs with a new plan, and updates the findings.
+    fn refresh(&mut self, consensus: &Consensus, warnings: &Warnings) {
+        if consensus.led_term().is_none() || consensus.check_decides().is_err() {
+            *self = Self { running: std::mem::take(&mut self.running), ..Self::default() };
+            return;
+        }
+        let state = &consensus.view().state;
+        let now = consensus.now();
+        let plan = plan(state, consensus.wall_ms());
+        let lapses = lapses(state, consensus.wall_ms());
+        warnings.set(Finding::PolicyMissed, lapses.snapshots);
+        warnings.set(Finding::PolicyBackupOverdue, lapses.backups);
+        warnings
+            .set(Finding::SnapshotRetentionBlocked, self.readers.overdue(state, &plan.read, now));
+
+        let mut earlier = std::mem::take(&mut self.failed);
+        let mut failures = Vec::new();
+        for run in &plan.runs {
+            let Some(failed) = earlier.remove(&run.key) else { continue };
+            let names = run.volumes.iter().map(|&id| state.volume_name(id).to_owned());
+            failures.extend(names.map(|name| (name, failed.message.clone())));
+            self.failed.insert(run.key, failed);
+        }
+        warnings.set(Finding::SnapshotScheduleFailing, failures);
+
+        let retry_at = |run: &Run| self.failed.get(&run.key).map(|failed| failed.retry_at);
+        let last_cut =
+            |run: &Run| state.policy_record(run.key.0, run.key.1).map(|record| record.cut);
+        self.waiting = plan.runs;
+        self.waiting.retain(|run| !self.running.contains(&run.key) && retry_at(run) <= Some(now));
+        // Retries come after healthy volumes, and volumes take turns if a round outlasts the interval.
+        self.waiting
+            .sort_by_cached_key(|run| Reverse((retry_at(run), run.deadline_ms, last_cut(run))));
+    }
+
+    fn start(&mut self) -> Option<Run> {
+        let run = self.waiting.pop_if(|_| self.running.len() < CONCURRENT_MAX)?;
+        self.running.insert(run.key);
+        Some(run)
+    }
+
+    fn finish(&mut self, key: RunKey, result: Result<(), Failed>) {
+        self.running.remove(&key);
+        match result {
+            Ok(()) => self.failed.remove(&key),
+            Err(failed) => self.failed.insert(key, failed),
+        };
+    }
+}
+
 /// Never returns.
 pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter: &Snapshotter) {
-    let mut failed = BTreeMap::<VolumeId, Failed>::new();
-    let mut retention = Retention::default();
+    let mut queue = Queue::default();
+    let mut running = FuturesUnordered::new();
+    let mut next_plan = Instant::now() + TICK;
     loop {
-        sleep(TICK).await;
-        if consensus.led_term().is_none() || consensus.check_decides().is_err() {
-            (failed, retention) = Default::default();
-            continue;
-        }
-        let blocked = retention.blocked(&consensus.view().state, consensus.now());
-        warnings.set(Finding::SnapshotRetentionBlocked, blocked);
-        let mut runs = due(&consensus.view().state, consensus.wall_ms());
-        let ids: BTreeSet<_> = runs.iter().map(|due| due.id).collect();
-        failed.retain(|id, _| ids.contains(id));
-        report(consensus, warnings, &failed);
-        runs.retain(|due| failed.get(&due.id).is_none_or(|last| consensus.now() >= last.retry_at));
-        let mut runs = stream::iter(runs)
-            .map(|due| async move { (due.id, run_one(consensus, snapshotter, &due).await) })
-            .buffer_unordered(CONCURRENT_MAX);
-        // One slow run must not delay the report of the others for long.
-        let mut reported = consensus.now();
-        while let Some((id, result)) = runs.next().await {
-            match result {
-                Ok(()) => failed.remove(&id),
-                Err(failure) => failed.insert(id, failure),
-            };
-            if consensus.now() >= reported + REFUSAL_BACKOFF {
-                reported = consensus.now();
-                report(consensus, warnings, &failed);
+        tokio::select! {
+            biased;
+            () = sleep_until(next_plan) => {
+                let started = Instant::now();
+                queue.refresh(consensus, warnings);
+                next_plan = Instant::now() + (PAUSE_FACTOR * started.elapsed()).clamp(TICK, PAUSE_MAX);
             }
+            Some((key, result)) = running.next() => queue.finish(key, result),
+        }
+        while let Some(run) = queue.start() {
+            running.push(async move { (run.key, run_one(consensus, snapshotter, run).await) });
         }
     }
 }
 
-fn report(consensus: &Consensus, warnings: &Warnings, failed: &BTreeMap<VolumeId, Failed>) {
-    let view = consensus.view();
-    let found = failed.iter().filter_map(|(id, failed)| {
-        Some((view.state.volumes.get(id)?.name.clone(), failed.message.clone()))
-    });
-    warnings.set(Finding::SnapshotScheduleFailing, found);
-}
-
 /// Deletes the expired snapshots and creates the next. A failed deletion does not prevent the snapshot.
-async fn run_one(
-    consensus: &Consensus,
-    snapshotter: &Snapshotter,
-    due: &Due,
-) -> Result<(), Failed> {
+async fn run_one(consensus: &Consensus, snapshotter: &Snapshotter, run: Run) -> Result<(), Failed> {
+    let Run { label, deletions, create: begin, .. } = run;
     let failed = |message, backoff| Failed { message, retry_at: consensus.now() + backoff };
     let mut deleted = Ok(());
-    for name in &due.expired {
-        let volume = due.volume.clone();
-        let actor = "schedule".to_owned();
-        let delete = Op::Delete { volume, name: name.clone(), actor };
-        if let Err(error) = consensus.propose(Command::Snapshot(delete)).await {
-            let message = format!("cannot delete the expired snapshot {name:?}: {error}");
+    for deletion in deletions {
+        if let Err(error) = consensus.propose(deletion).await {
+            let message = format!("{label} cannot delete an expired snapshot: {error}");
             deleted = Err(failed(message, REFUSAL_BACKOFF));
             break;
         }
     }
-    if due.create {
-        let volumes = vec![due.volume.clone()];
-        let name = format!("auto-{}", consensus.wall_ms() / 1_000);
-        let begin = Begin { volumes, name, scheduled: true, ..Begin::default() };
-        let what = "cannot create the scheduled snapshot";
+    if let Some(begin) = begin {
+        let what = format!("{label} cannot create the scheduled snapshot");
         let checked = check_begin(&consensus.view().state, &begin);
         checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;
         let created = create(consensus, snapshotter, begin).await;

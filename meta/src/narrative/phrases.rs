@@ -102,6 +102,8 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::TierPolicyChanged, "{policy}", "Set the tier policy of {name} to: {policy}"),
     (Kind::SloChanged, "cleared", "Cleared the SLO of {name}"),
     (Kind::SloChanged, "{targets}", "Set the SLO of {name} to {targets}"),
+    (Kind::PolicyRan, "{work}", "Policy {name} {work}"),
+    (Kind::PolicyChanged, "{change}", "Policy {name} was {change}"),
     (Kind::QuotaChanged, "none", "Removed the quota of {name}"),
     (Kind::QuotaChanged, "{size} bytes", "Set the quota of prefix {name} to {size}"),
     (Kind::QuotaChanged, "overcommit {ratio}", "Set the cluster's overcommit ratio to {ratio}"),

@@ -16,9 +16,9 @@ mod partition;
 pub(crate) mod pauses;
 pub(crate) mod placement;
 pub(crate) mod plan;
+pub(crate) mod protection;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
-pub(crate) mod retention;
 pub(crate) mod snapshot;
 pub(crate) mod steering;
 #[cfg(test)]

@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The leader's decisions about snapshots: whether a cut is consistent, and what the schedules require.
+//! The leader's decision whether a cut is consistent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -149,42 +149,4 @@ impl Cuts {
         });
         overdue.map(|(&id, _)| Command::Snapshot(Op::Abort { id })).collect()
     }
-}
-
-/// The work that a volume's schedule requires.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Due {
-    pub(crate) id: VolumeId,
-    pub(crate) volume: String,
-    pub(crate) create: bool,
-    /// Names of the scheduled snapshots beyond the retention count. A snapshot in use is kept.
-    pub(crate) expired: Vec<String>,
-}
-
-/// Evaluates the schedules at Unix time `wall_ms`. Retention counts snapshots, so a wrong clock deletes none early.
-pub(crate) fn due(state: &State, wall_ms: u64) -> Vec<Due> {
-    let tables = &state.snapshots;
-    let mut all = Vec::new();
-    for (&id, schedule) in tables.schedules.iter() {
-        let Some(volume) = state.volumes.get(&id).filter(|row| row.trashed.is_none()) else {
-            continue;
-        };
-        let done =
-            tables.of(id).filter(|(key, row)| row.scheduled && !tables.cuts.contains(&key.id));
-        let done: Vec<_> = done.collect();
-        let is_recent = |created_ms: u64| created_ms.abs_diff(wall_ms) < schedule.every_ms;
-        let create = !done.last().is_some_and(|(_, row)| is_recent(row.created_ms))
-            && !state.is_dirty_standby(id);
-        let is_used = |key: SnapshotKey| {
-            tables.clones.iter().any(|(_, row)| row.parent == key)
-                || tables.rollbacks.get(&id).is_some_and(|row| row.snapshot == key.id)
-                || state.attachments_of(id).any(|row| row.snapshot == key.id)
-        };
-        let old = done.iter().rev().skip(schedule.keep as usize).filter(|(key, _)| !is_used(*key));
-        let expired: Vec<_> = old.map(|(_, row)| row.name.clone()).collect();
-        if create || !expired.is_empty() {
-            all.push(Due { id, volume: volume.name.clone(), create, expired });
-        }
-    }
-    all
 }

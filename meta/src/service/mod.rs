@@ -29,6 +29,7 @@ mod meta_probes;
 mod migration;
 mod outages;
 mod pins;
+mod policies;
 mod predict;
 mod predict_reports;
 mod quota;
@@ -95,6 +96,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     migration::register(handles, &mut routes);
     outages::register(handles, &mut routes);
     pins::register(handles, &mut routes);
+    policies::register(handles, &mut routes);
     predict::register(handles, &mut routes);
     predict_reports::register(handles, &mut routes);
     quota::register(handles, &mut routes);

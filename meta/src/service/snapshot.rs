@@ -62,8 +62,8 @@ pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::
         state: phase.into(),
         scheduled: row.scheduled,
         owner: row.owner.clone(),
-        policy: String::new(),
-        policy_id: 0,
+        policy: row.policy.as_ref().map(|mark| mark.name.clone()).unwrap_or_default(),
+        policy_id: row.policy_id(),
         clones: Vec::new(),
         segment_ranges: row.segments.0.iter().flat_map(|&(first, last)| [first, last]).collect(),
     })

@@ -17,7 +17,7 @@ use tidewater_proto::{
 
 use super::{
     backup, erasure, failover, handover, hosts, job, join, keys, layout, limits, migration,
-    predict, quota,
+    predict, protection, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, standby, tiering,
@@ -154,6 +154,7 @@ pub(crate) enum Command {
     },
     Job(job::Op),
     Backup(backup::Op),
+    Protection(protection::Op),
     Join(join::Op),
     Limits(limits::Op),
     Quota(quota::Op),
@@ -381,7 +382,7 @@ impl Command {
             | Self::RecordConsoleAction { .. }
             | Self::ReportLogs { .. }
             | Self::Certificates(_)
-            | Self::Host(_) => RELEASE_0_4,
+            | Self::Protection(_) | Self::Host(_) => RELEASE_0_4,
             Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
             | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
             | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
@@ -469,6 +470,7 @@ impl Command {
             Self::By { command, .. } => command.name(),
             Self::Job(_) => "job",
             Self::Backup(_) => "backup",
+            Self::Protection(_) => "protection",
             Self::Join(_) => "join",
             Self::Limits(_) => "limits",
             Self::Layout(_) => "layout",

@@ -21,6 +21,7 @@ pub(crate) mod migration;
 pub(crate) mod named;
 pub(crate) mod outcome;
 pub(crate) mod predict;
+pub(crate) mod protection;
 pub(crate) mod quota;
 pub(crate) mod revocations;
 pub(crate) mod rows;
@@ -99,6 +100,7 @@ features! {
         quotas: quota::Tables,
         slo: slo::Tables,
         backups: backup::Tables,
+        protection: protection::Tables,
         standbys: standby::Tables,
         tiering: tiering::Tables,
     }

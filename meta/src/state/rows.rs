@@ -345,6 +345,8 @@ named! {
         LayoutChanged = "layout-changed",
         MigrationChanged = "migration-changed",
         SnapshotChanged = "snapshot-changed",
+        PolicyChanged = "policy-changed",
+        PolicyRan = "policy-ran",
         SloChanged = "slo-changed",
         RevocationsPublished = "revocations-published",
         CertificateAdded = "certificate-added",

@@ -17,6 +17,7 @@ use super::{
     State,
     command::Attach,
     outcome::Rejected,
+    protection::Mark,
     rows::is_default,
     standby::SNAPSHOT_ALIAS,
     table::{Key, tables},
@@ -69,6 +70,9 @@ pub(crate) struct SnapshotRow {
     /// The program whose certificate created the snapshot and may delete it. Empty for admins and schedules.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) owner: String,
+    /// Only this policy expires the snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) policy: Option<Box<Mark>>,
 }
 
 impl SnapshotRow {
@@ -212,6 +216,9 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Begin(args) | Self::Prepare(args) if args.policy.is_some() => {
+                feature_level::RELEASE_0_4
+            }
             Self::Begin(args) | Self::Prepare(args) if !args.followers.is_empty() => {
                 feature_level::RELEASE_0_2
             }
@@ -256,6 +263,8 @@ pub(crate) struct Begin {
     /// The sessions that are committing these volumes as standbys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) followers: Vec<SessionId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) policy: Option<Box<Mark>>,
 }
 
 /// The committed version table of a primary that has finished acting on the record at `revision`.

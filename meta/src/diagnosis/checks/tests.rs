@@ -103,6 +103,7 @@ fn snapshot_that_lacks_a_segment_is_incomplete() {
             segments: Ranges::of(0..segments),
             expected: 2,
             scheduled: false,
+            policy: None,
             request: 0,
             temporary: false,
             owner: String::new(),

@@ -200,6 +200,13 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
         ("Pins", "UnpinVolume") => only(ADMIN),
 
+        ("Policies", "SetPolicy" | "DeletePolicy" | "AssignPolicy") => only(ADMIN),
+        // The handlers limit these to a program's granted volumes.
+        ("Policies", "ListPolicies" | "ListPolicyVolumes") => only(ANY),
+        ("Policies", "RecordPolicyBackup") => {
+            or_program!(USE, |s, r: RecordPolicyBackupRequest| s.volume_id(r.volume))
+        }
+
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
         ("PredictReports", "GetPredictReport") => only(READ),

@@ -67,6 +67,8 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::LayoutChanged
         | K::MigrationChanged
         | K::SnapshotChanged
+        | K::PolicyChanged
+        | K::PolicyRan
         | K::SloChanged
         | K::RevocationsPublished
         | K::CertificateAdded

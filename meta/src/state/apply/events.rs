@@ -70,6 +70,25 @@ impl Step<'_> {
         self.state.events.insert(number, row);
     }
 
+    /// Counts a snapshot that `policy` has created or expired. One event serves a minute, because an event for each
+    /// snapshot of many volumes would displace the whole trail within hours.
+    pub(super) fn policy_event(&mut self, policy: &str, verb: &str) {
+        let kind = EventKind::PolicyRan;
+        let recent = self.state.events.iter().rev().take(BURST_LOOKBACK);
+        let open = recent
+            .take_while(|(_, row)| row.time_ms.abs_diff(self.now_ms) < BURST_MS)
+            .find(|(_, row)| {
+                row.kind == kind && row.subject == policy && row.detail.starts_with(verb)
+            })
+            .map(|(&number, _)| number);
+        if let Some(row) = open.and_then(|number| self.state.events.get_mut(&number)) {
+            row.summarised += 1;
+            row.detail = format!("{verb} {} snapshots", row.summarised);
+        } else {
+            self.append_event(kind, Note::by("schedule", policy, format!("{verb} 1 snapshot")), 1);
+        }
+    }
+
     fn append_event(&mut self, kind: EventKind, note: Note<'_>, summarised: u64) {
         let number = self.draw(|c| &mut c.event);
         let row = EventRow {

@@ -22,6 +22,7 @@ pub(crate) mod migration;
 mod pins;
 pub(crate) mod predict;
 mod programs;
+pub(crate) mod protection;
 mod quota;
 pub(crate) mod recovery;
 pub(crate) mod restore;
@@ -165,6 +166,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Join(op) => join::apply(step, op),
         Command::Limits(op) => limits::apply(step, op),
         Command::Layout(op) => layout::apply(step, op),
+        Command::Protection(op) => protection::apply(step, op),
         Command::Quota(op) => quota::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),

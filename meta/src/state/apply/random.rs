@@ -134,6 +134,21 @@ fn certificates_command(name: String, kind: u8) -> Command {
     })
 }
 
+fn protection_command(name: String, kind: u8) -> Command {
+    use crate::state::protection::Op;
+    let settings = Box::new(rpc::PolicySettings {
+        volumes: vec![name.clone()],
+        every_ms: 1_000,
+        keep: Some(rpc::KeepRules { last: kind.into(), ..rpc::KeepRules::default() }),
+        ..rpc::PolicySettings::default()
+    });
+    Command::Protection(match kind {
+        0..=2 => Op::Set { name, settings, revision: 0 },
+        3 => Op::Delete { name },
+        _ => Op::Assign { volume: name.clone(), policy: (kind == 4).then_some(name) },
+    })
+}
+
 fn backup_command(name: String, kind: u8) -> Command {
     use crate::state::backup::{Coverage, LastBackup, Op, Problem, Report, Stored};
     let location = "far".to_owned();
@@ -204,6 +219,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
         1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
+        1 => (name(), 0_u8..6).prop_map(|(name, kind)| Step::Fixed(protection_command(name, kind))),
         2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(certificates_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),

@@ -19,7 +19,7 @@ pub(super) use self::{
     access::{DEPTH_MAX, attach_plain, readable},
     reconcile::begin_restore,
 };
-use super::{Step, attachments, events::Note, standby::guards, volumes};
+use super::{Step, attachments, events::Note, protection, standby::guards, volumes};
 use crate::state::{
     State,
     outcome::{Applied, Outcome, Rejected},
@@ -37,9 +37,9 @@ const RESERVED_PREFIXES: [&str; 3] = ["auto-", "before-rollback-", "recovered-"]
 /// Deleted snapshots per segment whose space is not yet free.
 const DELETED_MAX: usize = 1_024;
 /// Volumes in one cut.
-pub(super) const GROUP_MAX: usize = 64;
+pub(crate) const GROUP_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 128;
-const INTERVAL_MS_MIN: u64 = 1_000;
+pub(super) const INTERVAL_MS_MIN: u64 = 1_000;
 /// Clones named in one refusal.
 const CLONES_NAMED: usize = 10;
 
@@ -147,6 +147,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
         request: args.request,
         temporary: args.temporary,
         owner: args.owner.clone(),
+        policy: args.policy.clone(),
     };
     Ok(put_cut(step, step.revision.0, &volumes, &row, hold_ms))
 }
@@ -215,7 +216,12 @@ fn finish(step: &mut Step<'_>, id: u64) -> Outcome {
     for volume in cut.volumes {
         edit_segments(step, volume, |_, set| set.cut = None);
         let key = SnapshotKey { volume, id };
-        let scheduled = step.state.snapshots.rows.get(&key).is_some_and(|row| row.scheduled);
+        let row = step.state.snapshots.rows.get(&key).cloned();
+        if let Some(SnapshotRow { policy: Some(mark), created_ms, .. }) = &row {
+            protection::record_snapshot(step, key, mark, *created_ms);
+            continue;
+        }
+        let scheduled = row.is_some_and(|row| row.scheduled);
         let label = step.state.snapshot_label(key);
         note(step, if scheduled { "schedule" } else { "operator" }, label, "created");
     }
@@ -248,7 +254,7 @@ pub(super) fn delete_when_unused(step: &mut Step<'_>, key: SnapshotKey) {
 }
 
 /// Removes a snapshot's row, and orders the primaries to free its space.
-fn remove(step: &mut Step<'_>, key: SnapshotKey) {
+pub(super) fn remove(step: &mut Step<'_>, key: SnapshotKey) {
     step.state.snapshots.rows.remove(&key);
     edit_segments(step, key.volume, |_, set| {
         let prepared = set.cut.take_if(|cut| cut.id == key.id).filter(|cut| cut.is_preparing());
@@ -370,4 +376,6 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     tables.clones.remove(&volume);
     tables.rollbacks.remove(&volume);
     tables.schedules.remove(&volume);
+    step.state.policies.protection.assigned.remove(&volume);
+    step.state.policies.protection.records.remove(&volume);
 }

@@ -79,6 +79,7 @@ fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
             segments: Ranges::default(),
             expected,
             scheduled: false,
+            policy: None,
             request: 0,
             temporary: false,
             owner: String::new(),

@@ -6,7 +6,10 @@ use tidewater_proto::{
 
 use super::*;
 use crate::{
-    schedule::snapshot::{Cuts, Progress, due},
+    schedule::{
+        protection::plan,
+        snapshot::{Cuts, Progress},
+    },
     state::{
         command::{Active, Attach, Command, CreateSegment},
         rows::{AttachMode, Holder, Liveness},
@@ -264,9 +267,10 @@ fn retention_spares_manual_snapshots_and_those_in_use() {
     world.snapshot_op(clone_op("auto-1")).unwrap();
     let schedule = Some(Schedule { every_ms: 1_000, keep: 1 });
     world.snapshot_op(Op::SetSchedule { volume: "v".into(), schedule }).unwrap();
-    let [soon, later] = [500, 5_000].map(|ms| due(&world.state, ms).remove(0));
-    assert_eq!((soon.create, later.create), (false, true));
-    assert_eq!(soon.expired, ["auto-2"]);
+    let [soon, later] = [500, 5_000].map(|ms| plan(&world.state, ms).runs.remove(0));
+    assert_eq!((soon.create.is_some(), later.create.is_some()), (false, true));
+    let delete = Op::Delete { volume: "v".into(), name: "auto-2".into(), actor: "schedule".into() };
+    assert_eq!(soon.deletions, [Command::Snapshot(delete)]);
 }
 
 fn owned_op(name: &str) -> Op {

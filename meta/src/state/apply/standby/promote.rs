@@ -127,6 +127,7 @@ fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<Volume
     move_row(&mut policies.slo.volumes, old, new);
     move_row(&mut policies.backups.rows, old, new);
     move_row(&mut snapshots.schedules, old, new);
+    move_row(&mut policies.protection.assigned, old, new);
     let program = failover.owner(old).map(|(name, _)| name.clone());
     if let Some(program) = program.and_then(|name| failover.programs.get_mut(&name)) {
         program.volumes.iter_mut().filter(|id| **id == old).for_each(|id| *id = new);

@@ -1,0 +1,112 @@
+//! Changes a policy, after showing or confirming what the change deletes.
+
+use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
+
+use super::{PolicyView, Review, get, view::ExpiringView, warn_of_missing_volumes};
+use crate::{
+    commands::Context,
+    failure::{Code, Failure},
+    output::escaped,
+};
+
+/// Each lost attempt means that another change has succeeded, so this many commands can run at once.
+const ATTEMPTS_MAX: usize = 64;
+
+/// Applies `edit` to the current settings, and starts again if another change comes between.
+pub(super) async fn edit(
+    context: &Context,
+    name: &str,
+    review: &Review,
+    edit: impl Fn(&mut PolicySettings) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut current = get(&context.cluster, name).await?;
+    let mut attempts = 0;
+    loop {
+        let mut settings = current.settings.clone().unwrap_or_default();
+        edit(&mut settings)?;
+        attempts += 1;
+        match submit(context, &current, settings, review).await {
+            Err(failure) if failure.code == Code::Conflict && attempts < ATTEMPTS_MAX => {
+                let latest = get(&context.cluster, name).await?;
+                if latest.id != current.id || latest.revision == current.revision {
+                    return Err(failure);
+                }
+                current = latest;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Replaces the settings of `current`, whose revision is 0 if the policy is new.
+pub(super) async fn submit(
+    context: &Context,
+    current: &rpc::ProtectionPolicy,
+    settings: PolicySettings,
+    review: &Review,
+) -> Result<(), Failure> {
+    let name = &current.name;
+    let former = current.settings.clone().unwrap_or_default();
+    let request = rpc::SetPolicyRequest {
+        name: name.clone(),
+        settings: Some(settings),
+        revision: current.revision,
+        dry_run: true,
+    };
+    let mut reply = context.cluster.set_policy(request.clone()).await?;
+    let settings = reply.policy.clone().and_then(|policy| policy.settings).unwrap_or_default();
+    if !review.dry_run {
+        if reply.expiring_count > 0 || keeps_fewer_backups(&former, &settings) {
+            let question = format!(
+                "This change deletes older copies, which --dry-run lists. Change policy {name}?"
+            );
+            review.confirmation.confirm_as(&question, "policy", name)?;
+        }
+        reply =
+            context.cluster.set_policy(rpc::SetPolicyRequest { dry_run: false, ..request }).await?;
+    }
+    let policy = reply.policy.unwrap_or_default();
+    warn_of_missing_volumes(&policy);
+    report_changes(&former, &settings);
+    if reply.expiring_count > reply.expiring.len() as u64 {
+        eprintln!(
+            "note: {} snapshots expire, of which {} are listed",
+            reply.expiring_count,
+            reply.expiring.len()
+        );
+    }
+    let expiring = reply.expiring.into_iter().map(|name| ExpiringView { kind: "snapshot", name });
+    let mut view = PolicyView::from(policy);
+    view.expiring = Some(expiring.collect());
+    context.output.one(&view)?;
+    context.output.section(&view.expiring.unwrap_or_default())
+}
+
+/// Judges by the rules alone, because this host may have no access to the repository.
+fn keeps_fewer_backups(former: &PolicySettings, settings: &PolicySettings) -> bool {
+    let counts =
+        |KeepRules { last, hourly, daily, weekly, monthly }| [last, hourly, daily, weekly, monthly];
+    let mut pairs = counts(former.backup_rules()).into_iter().zip(counts(settings.backup_rules()));
+    !former.repository.is_empty()
+        && former.repository == settings.repository
+        && pairs.any(|(old, new)| new < old)
+}
+
+fn report_changes(former: &PolicySettings, settings: &PolicySettings) {
+    let lists = [
+        ("volume", &former.volumes, &settings.volumes),
+        ("prefix", &former.prefixes, &settings.prefixes),
+        ("group", &former.groups, &settings.groups),
+    ];
+    for (kind, old, new) in lists {
+        for dropped in old.iter().filter(|entry| !new.contains(entry)) {
+            eprintln!("note: the change removes {kind} {dropped:?} from the policy");
+        }
+    }
+    if !settings.repository.is_empty() && settings.repository != former.repository {
+        let repository = escaped(&settings.repository);
+        eprintln!(
+            "note: backups need a running `tidewater backup schedule --policies` for {repository}"
+        );
+    }
+}

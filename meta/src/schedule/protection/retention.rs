@@ -1,0 +1,113 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Applies retention rules to entire cuts, so that the snapshots of a group are kept or deleted together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{ids::VolumeId, protection::Zone, rpc::KeepRules};
+
+use crate::state::{
+    State,
+    snapshot::{SnapshotKey, SnapshotRow},
+};
+
+/// A cut that nothing but a reader can still need.
+pub(crate) struct Expired {
+    pub(crate) id: u64,
+    /// Not empty.
+    pub(crate) volumes: Vec<VolumeId>,
+}
+
+impl Expired {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = SnapshotKey> {
+        self.volumes.iter().map(|&volume| SnapshotKey { volume, id: self.id })
+    }
+}
+
+#[derive(Default)]
+struct Cut {
+    volumes: Vec<VolumeId>,
+    /// How many of their snapshots are complete.
+    complete: u32,
+}
+
+/// The snapshots of one policy or schedule, by cut.
+pub(crate) struct Cuts<'a> {
+    state: &'a State,
+    policy: u64,
+    by_id: BTreeMap<u64, Cut>,
+}
+
+impl<'a> Cuts<'a> {
+    pub(super) fn of_schedule(state: &'a State, volume: VolumeId) -> Self {
+        Self::collect(state, 0, [volume].into_iter())
+    }
+
+    /// Includes the volumes that have left the policy.
+    pub(crate) fn of_policy(state: &'a State, policy: u64) -> Self {
+        let records = state.policies.protection.records.iter();
+        let own = records.filter(|(_, records)| records.contains_key(&policy));
+        Self::collect(state, policy, own.map(|(&volume, _)| volume))
+    }
+
+    fn collect(state: &'a State, policy: u64, volumes: impl Iterator<Item = VolumeId>) -> Self {
+        let mut by_id = BTreeMap::<u64, Cut>::new();
+        for (key, row) in volumes.flat_map(|volume| state.scheduled_snapshots(policy, volume)) {
+            let cut = by_id.entry(key.id).or_default();
+            cut.volumes.push(key.volume);
+            cut.complete += u32::from(row.is_complete());
+        }
+        Self { state, policy, by_id }
+    }
+
+    /// The snapshots of `volume` whose cut is still complete on all its volumes, oldest first.
+    pub(crate) fn intact(
+        &self,
+        volume: VolumeId,
+    ) -> impl Iterator<Item = (SnapshotKey, &'a SnapshotRow)> {
+        self.state.scheduled_snapshots(self.policy, volume).filter(|(key, row)| {
+            let expected = row.policy.as_ref().map_or(1, |mark| mark.volumes);
+            self.by_id.get(&key.id).is_some_and(|cut| cut.complete == expected)
+        })
+    }
+
+    /// The cuts that none of their volumes keeps. A volume outside `covered` keeps all its cuts.
+    pub(crate) fn expired(
+        self,
+        covered: &BTreeSet<VolumeId>,
+        rules: KeepRules,
+        zone: &Zone,
+        needed: &BTreeSet<SnapshotKey>,
+    ) -> Vec<Expired> {
+        let mut kept = BTreeSet::new();
+        for &volume in covered {
+            let all: Vec<_> = self.state.scheduled_snapshots(self.policy, volume).collect();
+            kept.extend(kept_ids(&all, rules, zone));
+            // A damaged cut may still have the wanted file, but must not displace an intact one.
+            let intact: Vec<_> = self.intact(volume).collect();
+            if intact.len() < all.len() {
+                kept.extend(kept_ids(&intact, rules, zone));
+            }
+            let record = self.state.policy_record(self.policy, volume);
+            kept.extend(
+                record.and_then(|record| record.backup.as_ref()).map(|base| base.snapshot_id),
+            );
+        }
+        let others = self.by_id.into_iter().filter(|(id, _)| !kept.contains(id));
+        others
+            .map(|(id, cut)| Expired { id, volumes: cut.volumes })
+            .filter(|cut| {
+                cut.keys().all(|key| covered.contains(&key.volume) && !needed.contains(&key))
+            })
+            .collect()
+    }
+}
+
+fn kept_ids(
+    snapshots: &[(SnapshotKey, &SnapshotRow)],
+    rules: KeepRules,
+    zone: &Zone,
+) -> impl Iterator<Item = u64> {
+    let times: Vec<_> = snapshots.iter().map(|(_, row)| row.created_ms).collect();
+    let verdicts = snapshots.iter().zip(rules.kept(zone, &times));
+    verdicts.filter_map(|((key, _), is_kept)| is_kept.then_some(key.id))
+}

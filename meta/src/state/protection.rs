@@ -1,0 +1,192 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Rows and commands of protection policies. See docs/internals/snapshots.md. Table tags 215 to 219 are reserved.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use serde::{Deserialize, Serialize};
+use tidewater_proto::{ids::VolumeId, rpc::PolicySettings, template};
+
+use super::{
+    State,
+    backup::LastBackup,
+    job::Task,
+    outcome::Rejected,
+    snapshot::{SnapshotKey, SnapshotRow},
+    table::tables,
+};
+
+tables! {
+    rows: String => PolicyRow = 215,
+    /// The policy that covers a volume whatever its name is.
+    assigned: VolumeId => String = 216,
+    /// By policy id.
+    records: VolumeId => BTreeMap<u64, Record> = 217,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PolicyRow {
+    /// The revision that created the policy.
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) revision: u64,
+    pub(crate) settings: PolicySettings,
+    /// When the times last changed. Earlier times cannot have been missed.
+    pub(crate) timed_ms: u64,
+}
+
+/// Marks a snapshot as a policy's own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    /// The number of volumes in the cut.
+    pub(crate) volumes: u32,
+    /// The first scheduled time before this snapshot that got none.
+    pub(crate) missed_ms: Option<u64>,
+}
+
+/// What a policy has done for one volume. It outlasts the snapshots, so that a deleted one is not retaken at once.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The id of the last snapshot.
+    pub(crate) cut: u64,
+    pub(crate) taken_ms: u64,
+    /// The last period in which scheduled snapshots were missed.
+    pub(crate) gap: Option<Range<u64>>,
+    /// The last backup in the policy's present repository.
+    pub(crate) backup: Option<LastBackup>,
+    /// Since when a snapshot newer than `backup` has been waiting for a backup.
+    pub(crate) unsaved_ms: Option<u64>,
+}
+
+/// See policies.proto for the operations that have a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Op {
+    Set {
+        name: String,
+        settings: Box<PolicySettings>,
+        revision: u64,
+    },
+    Delete {
+        name: String,
+    },
+    Assign {
+        volume: String,
+        policy: Option<String>,
+    },
+    RecordBackup {
+        policy: u64,
+        volume: VolumeId,
+        location: String,
+        backup: LastBackup,
+    },
+    /// Deletes all snapshots of one cut, or none if the decision has become stale.
+    Expire {
+        policy: String,
+        revision: u64,
+        cut: u64,
+        volumes: Vec<VolumeId>,
+    },
+}
+
+impl SnapshotRow {
+    /// The id of the policy that created the snapshot, or 0.
+    pub(crate) fn policy_id(&self) -> u64 {
+        self.policy.as_ref().map_or(0, |mark| mark.id)
+    }
+}
+
+impl State {
+    pub(crate) fn policy_named(&self, name: &str) -> Result<&PolicyRow, Rejected> {
+        let found = self.policies.protection.rows.get(&name.to_owned());
+        found.ok_or_else(|| {
+            Rejected::not_found(format!("no policy {name:?}; see `tidewater policy list`"))
+        })
+    }
+
+    pub(crate) fn policy_with_id(&self, id: u64) -> Option<&PolicyRow> {
+        self.policies.protection.rows.values().find(|policy| policy.id == id)
+    }
+
+    pub(crate) fn policy_record(&self, policy: u64, volume: VolumeId) -> Option<&Record> {
+        self.policies.protection.records.get(&volume)?.get(&policy)
+    }
+
+    /// The finished snapshots of a policy, or with the id 0 those of the volume's own schedule, oldest first.
+    pub(crate) fn scheduled_snapshots(
+        &self,
+        policy: u64,
+        volume: VolumeId,
+    ) -> impl Iterator<Item = (SnapshotKey, &SnapshotRow)> {
+        self.snapshots.of(volume).filter(move |(key, row)| {
+            row.scheduled && row.policy_id() == policy && !self.snapshots.cuts.contains(&key.id)
+        })
+    }
+
+    /// The snapshots that a clone or a rollback depends on.
+    pub(crate) fn needed_snapshots(&self) -> BTreeSet<SnapshotKey> {
+        let parents = self.snapshots.clones.values().map(|clone| clone.parent);
+        let rollbacks = self
+            .snapshots
+            .rollbacks
+            .iter()
+            .map(|(&volume, row)| SnapshotKey { volume, id: row.snapshot });
+        let prepared = self.jobs.rows.iter().filter_map(|(&volume, job)| match job.task {
+            Task::PrepareRollback { snapshot, .. } => Some(SnapshotKey { volume, id: snapshot }),
+            _ => None,
+        });
+        parents.chain(rollbacks).chain(prepared).collect()
+    }
+
+    pub(crate) fn is_snapshot_read(&self, key: SnapshotKey) -> bool {
+        self.attachments_of(key.volume).any(|reader| reader.snapshot == key.id)
+    }
+
+    /// A policy that selects one volume of a supervised program covers them all, because one alone is of no use.
+    pub(crate) fn covers(&self, policy: &PolicyRow, volume: VolumeId) -> bool {
+        let mut siblings =
+            self.failover.owner(volume).into_iter().flat_map(|(_, program)| &program.volumes);
+        self.selects(policy, volume) || siblings.any(|&sibling| self.selects(policy, sibling))
+    }
+
+    /// The volumes for which [`Self::covers`] holds, found without visiting all others.
+    pub(crate) fn covered(&self, policy: &PolicyRow) -> BTreeSet<VolumeId> {
+        let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;
+        let named = volumes.iter().filter_map(|name| self.index.names.get(name).copied());
+        let prefixed = prefixes.iter().chain(groups).flat_map(|prefix| self.volumes_under(prefix));
+        let assigned =
+            self.policies.protection.assigned.iter().filter(|(_, name)| **name == policy.name);
+        let candidates = named.chain(prefixed).chain(assigned.map(|(&id, _)| id));
+        let mut covered: BTreeSet<_> = candidates.filter(|&id| self.selects(policy, id)).collect();
+        for program in self.failover.programs.values() {
+            if program.volumes.iter().any(|id| covered.contains(id)) {
+                covered.extend(&program.volumes);
+            }
+        }
+        covered
+    }
+
+    pub(crate) fn volumes_under(&self, prefix: &str) -> impl Iterator<Item = VolumeId> {
+        let from_prefix = self.index.names.range(prefix.to_owned()..);
+        from_prefix.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, &id)| id)
+    }
+
+    fn selects(&self, policy: &PolicyRow, id: VolumeId) -> bool {
+        let Some(volume) = self.volumes.get(&id).filter(|row| row.trashed.is_none()) else {
+            return false;
+        };
+        let is_import =
+            self.jobs.rows.get(&id).is_some_and(|job| matches!(job.task, Task::Import { .. }));
+        if is_import || template::former_name(&volume.name, id).is_some() {
+            return false;
+        }
+        let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;
+        volumes.binary_search(&volume.name).is_ok()
+            || prefixes.iter().chain(groups).any(|prefix| volume.name.starts_with(prefix))
+            || self.policies.protection.assigned.get(&id) == Some(&policy.name)
+    }
+}
