@@ -215,6 +215,18 @@ elif $has_level_1; then
   echo "the release refuses an encrypted repository"
 fi
 
+if $has_encryption && ! "$old" policy --help >/dev/null 2>&1; then
+  "$new" volume create protected --size 4MiB >/dev/null
+  "$new" policy create daily --volume protected --every 1d --keep-last 1 --repo "$work/vault" >/dev/null 2>&1
+  "$new" backup schedule --policies --prune-every 1s "${vault[@]}" >"$work/schedule.log" 2>&1 &
+  pid_of[schedule]=$!
+  retry "$old" backup restore protected recovered "${vault[@]}"
+  retry grep -q 'its prunes would also remove' "$work/schedule.log"
+  halt TERM schedule
+  "$new" policy delete daily >/dev/null 2>&1
+  echo "the release restores a policy's backup, and the schedule warns of its prunes"
+fi
+
 if $raises_level; then
   halt TERM meta-1
   start "$old" meta-1

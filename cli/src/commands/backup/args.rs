@@ -49,6 +49,18 @@ fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Er
 }
 
 impl Location {
+    /// The inverse of [`Self::address`], with the key that the environment names.
+    pub(super) fn at(address: &str) -> Self {
+        let on_server = address.rsplit_once(" at ").filter(|_| address.starts_with("s3://"));
+        Self {
+            repo: on_server.map_or(address, |(repo, _)| repo).to_owned(),
+            s3_endpoint: on_server.map(|(_, url)| url.to_owned()),
+            key_file: std::env::var_os(KEY_FILE),
+            passphrase_file: std::env::var_os(PASSPHRASE_FILE),
+            piped: OnceLock::new(),
+        }
+    }
+
     pub(super) fn resolve(&self) -> tidewater_backup::Location {
         tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref())
     }

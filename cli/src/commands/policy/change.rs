@@ -4,7 +4,7 @@ use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
 
 use super::{PolicyView, Review, get, view::ExpiringView, warn_of_missing_volumes};
 use crate::{
-    commands::Context,
+    commands::{Context, backup},
     failure::{Code, Failure},
     output::escaped,
 };
@@ -76,8 +76,17 @@ pub(super) async fn submit(
         );
     }
     let expiring = reply.expiring.into_iter().map(|name| ExpiringView { kind: "snapshot", name });
+    let mut expiring: Vec<_> = expiring.collect();
+    if review.dry_run {
+        match Box::pin(backup::policy::preview(&context.cluster, &policy)).await {
+            Ok(ids) => {
+                expiring.extend(ids.into_iter().map(|name| ExpiringView { kind: "backup", name }));
+            }
+            Err(failure) => eprintln!("note: expiring backups are not listed: {failure}"),
+        }
+    }
     let mut view = PolicyView::from(policy);
-    view.expiring = Some(expiring.collect());
+    view.expiring = Some(expiring);
     context.output.one(&view)?;
     context.output.section(&view.expiring.unwrap_or_default())
 }

@@ -22,6 +22,7 @@ use crate::{
         backup::{
             create::{self, Mode},
             policy::repository_of,
+            tracking,
         },
         sources::Sources,
     },
@@ -137,7 +138,7 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), 
     if listed < total {
         let message = format!("only {listed} of the snapshot's {total} volumes are listed");
         return Err(Failure::new(Code::Conflict, message)
-            .hint("the certificate must grant every volume of the group"));
+            .hint("the certificate must grant the entire group; if a volume has left it, backups resume with the next snapshot"));
     }
     let _turn = pruner.admit_backup().await;
     let repository = or_interrupted(Box::pin(open(schedule, &cut.policy))).await?;
@@ -162,6 +163,8 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), 
                 location: schedule.args.location.address()?,
             };
             cluster.record_policy_backup(request).await?;
+            // For `volume show` and the metrics. With a location, this would hide a stopped schedule there.
+            tracking::record(cluster, &backup, "", "").await;
             log_created(&backup);
         }
         Ok(())

@@ -50,6 +50,7 @@ fn policy_backs_up_groups_incrementally_and_expires_only_its_own_backups() {
     assert!(site.backups("prod/db-1").starts_with(&others));
     assert!(backups_by(&site, "elsewhere", "prod/db-1").is_empty());
     assert_eq!(site.shell.code_of("tidewater backup prune --policy elsewhere --yes"), Some(4));
+    site.shell.run("tidewater volume show prod/db-2 | grep 'last backup: 2'");
     site.shell.run("tidewater backup restore prod/db-2 restored");
     assert_eq!(site.first_byte("restored"), Some(2));
 }
@@ -68,7 +69,11 @@ fn backups_outlast_plain_rules_their_policy_and_a_rename_out_of_it() {
     site.shell.run("tidewater backup prune --keep-last 1 --yes");
     site.shell.run("tidewater volume rename prod/b left");
     let oldest = site.backups("prod/a")[0]["id"].clone();
-    site.shell.run("tidewater policy set p --backup-keep-last 2 --yes");
+    let change = "tidewater policy set p --backup-keep-last 2";
+    site.shell.run(&format!("{change} --dry-run | grep {oldest}"));
+    site.shell
+        .run(&format!("TIDEWATER_BACKUP_KEY_FILE= {change} --dry-run 2>&1 | grep 'not listed'"));
+    site.shell.run(&format!("{change} --confirm p"));
     site.shell.run(&format!("tidewater backup prune --policy p --dry-run | grep {oldest}"));
     assert_eq!(counts(), before);
 
@@ -81,7 +86,7 @@ fn backups_outlast_plain_rules_their_policy_and_a_rename_out_of_it() {
     site.shell.run(&format!("rm {marker}; tidewater backup prune --policy p --yes"));
     assert_eq!(counts(), [2, before[1]]);
 
-    site.shell.run("tidewater policy delete p --yes");
+    site.shell.run("tidewater policy delete p");
     assert_eq!(site.shell.code_of("tidewater backup prune --policy p --yes"), Some(3));
     create_policy(&site, "p --prefix prod/ --volume left --every 1d --keep-last 1");
     site.shell.run("tidewater backup prune --policy p --yes");
@@ -102,6 +107,7 @@ fn policy_stops_at_a_vanished_or_replaced_repository() {
     site.await_logged("has vanished", 1);
     site.shell.run("test ! -e $TIDEWATER_BACKUP_REPO; tidewater backup create other");
     site.await_logged("has been replaced", 1);
+    site.await_finding("POLICY_BACKUP_OVERDUE");
     assert!(site.backups("a").is_empty());
 
     site.shell.run("tidewater backup forget");

@@ -132,7 +132,8 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
             && program.is_none_or(|program| program.may_use(state.volume_name(id)))
     });
     let volumes: Vec<_> = rows.map(|(&id, _)| id).collect();
-    if schedules.is_empty() && volumes.is_empty() {
+    let records = policy_records(state, location, program);
+    if schedules.is_empty() && volumes.is_empty() && records.is_empty() {
         return Err(Rejected::not_found(format!(
             "the cluster has recorded no schedule or expected backup at {location:?}"
         )));
@@ -155,9 +156,34 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
     for row in schedules.iter().filter(|row| row.expected.is_some()) {
         clear_intervals(step.state, &row.coverage);
     }
+    for (volume, policy) in records {
+        let by_policy = step.state.policies.protection.records.get_mut(&volume);
+        if let Some(record) = by_policy.and_then(|records| records.get_mut(&policy)) {
+            record.backup = None;
+            record.unsaved_ms.get_or_insert(step.now_ms);
+        }
+    }
     let note = Note::by("operator", location.to_owned(), "repository forgotten");
     step.event(EventKind::BackupChanged, note);
     Ok(Applied::Done)
+}
+
+/// The volume and the policy's id of each backup that a policy has recorded at `location`.
+fn policy_records(
+    state: &State,
+    location: &str,
+    program: Option<&Grantee>,
+) -> Vec<(VolumeId, u64)> {
+    let tables = &state.policies.protection;
+    let mut found = Vec::new();
+    for policy in tables.rows.values().filter(|policy| policy.settings.repository == location) {
+        let saved = tables.records.iter().filter(|&(&volume, records)| {
+            records.get(&policy.id).is_some_and(|record| record.backup.is_some())
+                && program.is_none_or(|program| program.may_use(state.volume_name(volume)))
+        });
+        found.extend(saved.map(|(&volume, _)| (volume, policy.id)));
+    }
+    found
 }
 
 /// Clears the intervals that a forgotten schedule has set, except on volumes that have another schedule or repository.
