@@ -208,6 +208,11 @@ async fn assign_policy(
     consensus: &Consensus,
     rpc::AssignPolicyRequest { volume, policy }: rpc::AssignPolicyRequest,
 ) -> Reply<rpc::Empty> {
+    consensus.linearized().await?;
+    // The CSI driver clears the assignment of each volume that it hides, also before an upgrade is finalized.
+    if policy.is_empty() && consensus.view().state.check_level(RELEASE_0_4).is_err() {
+        return Ok(rpc::Empty {});
+    }
     run(consensus, Op::Assign { volume, policy: (!policy.is_empty()).then_some(policy) }).await
 }
 

@@ -58,7 +58,7 @@ pub(super) async fn submit(
     if !review.dry_run {
         if reply.expiring_count > 0 || keeps_fewer_backups(&former, &settings) {
             let question = format!(
-                "This change deletes older copies, which --dry-run lists. Change policy {name}?"
+                "This change can delete older copies, which --dry-run lists. Change policy {name}?"
             );
             review.confirmation.confirm_as(&question, "policy", name)?;
         }
@@ -96,9 +96,10 @@ fn keeps_fewer_backups(former: &PolicySettings, settings: &PolicySettings) -> bo
     let counts =
         |KeepRules { last, hourly, daily, weekly, monthly }| [last, hourly, daily, weekly, monthly];
     let mut pairs = counts(former.backup_rules()).into_iter().zip(counts(settings.backup_rules()));
-    !former.repository.is_empty()
-        && former.repository == settings.repository
-        && pairs.any(|(old, new)| new < old)
+    // Even a repository that the change adds may have backups from an earlier time under this policy.
+    let may_have_backups = former.keep.is_some() && !settings.repository.is_empty();
+    may_have_backups
+        && (former.time_zone != settings.time_zone || pairs.any(|(old, new)| new < old))
 }
 
 fn report_changes(former: &PolicySettings, settings: &PolicySettings) {

@@ -221,6 +221,8 @@ async fn purge(context: &Context, name: &str, review: &Review) -> Result<(), Fai
             (snapshot, is_used)
         }));
     }
+    let used_cuts: BTreeSet<_> =
+        left.iter().filter(|(_, is_used)| *is_used).map(|(snapshot, _)| snapshot.id).collect();
     // Read after the snapshots, so that those of a volume that has just joined do not look abandoned.
     if let Some(policy) = find(cluster, name).await? {
         let covered: BTreeSet<_> =
@@ -230,9 +232,9 @@ async fn purge(context: &Context, name: &str, review: &Review) -> Result<(), Fai
         });
     }
     let label = |snapshot: &rpc::Snapshot| format!("{}@{}", snapshot.volume, snapshot.name);
-    for (snapshot, _) in left.extract_if(.., |(_, is_used)| *is_used) {
+    for (snapshot, _) in left.extract_if(.., |(snapshot, _)| used_cuts.contains(&snapshot.id)) {
         eprintln!(
-            "warning: snapshot {:?} remains, because it has a clone or a reader",
+            "warning: snapshot {:?} remains, because it or its group has a clone or a reader",
             label(&snapshot)
         );
     }
@@ -241,8 +243,10 @@ async fn purge(context: &Context, name: &str, review: &Review) -> Result<(), Fai
         .map(|(snapshot, _)| ExpiringView { kind: "snapshot", name: label(snapshot) })
         .collect();
     if !review.dry_run && !left.is_empty() {
-        let question =
-            format!("Destroy the snapshots that policy {name} has left ({} in all)?", left.len());
+        let question = format!(
+            "Destroy the snapshots that policy {name} has left ({} in all), even where a group's other volumes keep theirs?",
+            left.len()
+        );
         review.confirmation.confirm_as(&question, "policy", name)?;
         for (rpc::Snapshot { volume, name, .. }, _) in left {
             match cluster.delete_snapshot(rpc::SnapshotRequest { volume, name }).await {

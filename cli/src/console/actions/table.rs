@@ -96,7 +96,7 @@ fn volumes() -> Vec<Action> {
         action(
             "volume trash purge",
             "Destroy volume",
-            "The volume and its snapshots are destroyed now. This cannot be undone.",
+            "The volume, its snapshots and any retired templates cloned from it are destroyed now. This cannot be undone.",
             [deleted(), operand("id", "Id"), confirmation("confirm")],
         ),
     ]

@@ -118,7 +118,7 @@ fn a_token_admits_one_machine_until_it_expires_or_is_deleted() {
          tidewater --tls-dir race?/tls/bob --timeout 1m join-token list",
     );
     // The leader checks for expired tokens once per second, so the expiry event may not be logged yet.
-    let list = "event list --kind join-token-changed --timeout 1m";
+    let list = "event list --raw --kind join-token-changed --timeout 1m";
     let events = site.until("alice", list, |ran| ran.stdout.contains("expired;"));
     let events = events.expect_code(0).stdout;
     for recorded in ["admin:alice", "created;", "claimed;", "used;", "deleted;"] {
