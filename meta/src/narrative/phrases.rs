@@ -43,7 +43,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::Attached, "{} exclusive {}", "Attached {volumes} exclusively"),
     (Kind::Attached, "{} readonly {}", "Attached {volumes} read-only"),
     (Kind::Attached, "{}", "Attached {volumes}"),
-    (Kind::Detached, "{}", "Detached {volumes}"),
+    (Kind::Detached, "{}", "Ended an attachment of {volumes}"),
     (Kind::HandoverChanged, "to host {host}", "The handover of volume {name} to host {host} is {reason}"),
     (Kind::HandoverChanged, "{cause}", "The handover of volume {name} has {reason}: {cause}"),
     (Kind::SegmentPlaced, "{} of {servers}", "Placed {segments} on {servers}"),
