@@ -1,4 +1,4 @@
-//! A volume or a backup behind a block device.
+//! The backing store of a block device: either a volume or a backup.
 
 use std::{
     collections::BTreeMap,

@@ -36,7 +36,7 @@ impl Opener {
     }
 }
 
-/// The number of the block device to which a descriptor refers.
+/// Returns the device number (`dev_t`) of an open file, or `None` unless it is a block device.
 fn device_of(descriptor: &Path) -> Option<u64> {
     // This follows the link to the open file, whatever its path. Cached attributes cannot hang on a dead server.
     let found = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;

@@ -10,7 +10,8 @@ use crate::state::{State, command::Command};
 /// Time in the trash, as after `volume delete`.
 const KEEP_MS: u64 = 24 * 3_600_000;
 
-/// The deletions that are due, clones first. Each is rejected if its volume has been renamed, cloned or attached meanwhile.
+/// Returns the commands that delete unused retired templates, with each clone before its parent.
+/// A command is rejected if its volume has been renamed, cloned or attached meanwhile.
 pub(crate) fn unused(state: &State) -> Vec<Command> {
     // Restored metadata may not know all clones yet.
     if state.feature_level() < RELEASE_0_2 || state.restoring().is_some() {

@@ -2,7 +2,7 @@
 //! Presents the audit trail as sentences, and combines related events into one.
 //!
 //! The stored texts are part of the state hash (INV-META) and programs compare them, so they cannot be reworded.
-//! Sentences are derived from them on reading, which also covers the events that earlier releases recorded.
+//! Each sentence is therefore generated when its event is read. This also works for events of earlier releases.
 
 mod episodes;
 mod names;

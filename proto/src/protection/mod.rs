@@ -1,4 +1,4 @@
-//! The calendar of a protection policy: when copies are due, and which ones are kept.
+//! Scheduling and retention rules for a protection policy's snapshots and backups.
 
 mod retention;
 mod timetable;

@@ -29,7 +29,7 @@ pub(super) struct Action {
 
 #[derive(Debug, Serialize)]
 struct Field {
-    /// For an option, its flag without the hyphens.
+    /// The field's name. For a CLI option, this is the flag without its leading `--`.
     name: &'static str,
     label: &'static str,
     kind: Kind,

@@ -170,7 +170,7 @@ impl Runs {
     }
 }
 
-/// Keeps the end of a long output, where an error would be.
+/// Reads the last `OUTPUT_BYTES_MAX` bytes of a command's output, because errors are printed last.
 fn tail(file: &File) -> io::Result<String> {
     let skipped = file.metadata()?.len().saturating_sub(OUTPUT_BYTES_MAX as u64);
     let mut bytes = vec![0; OUTPUT_BYTES_MAX];

@@ -31,7 +31,7 @@ fn policy_form(settings: &rpc::PolicySettings) -> Value {
         let times = settings.at_minutes.iter().map(|at| format!("{:02}:{:02}", at / 60, at % 60));
         times.collect::<Vec<_>>().join(", ")
     };
-    // Without the star, the prefix of all volumes would be an empty line.
+    // Append `*`, so that the empty prefix, which matches every volume, does not appear as a blank line.
     let patterns = |prefixes: &[String]| {
         prefixes.iter().map(|prefix| format!("{prefix}*")).collect::<Vec<_>>().join("\n")
     };

@@ -1,4 +1,4 @@
-//! Who may act in the console, over plain HTTP requests.
+//! Tests console logins and the authorisation of actions, with HTTP requests instead of a browser.
 
 use std::fs;
 

@@ -138,7 +138,7 @@ fn group_is_consistent_across_leaders_and_health_reports_an_outage() {
         await_output(&mut cluster, "snapshot list db/log", |list| ready(list, "often").len() <= 3);
     assert_eq!(ready(&list, "yearly")[0]["id"], yearly["id"]);
 
-    // The outage must outlast the delay that an election may cause.
+    // The sleep is the injected outage. It must exceed the 10 s delay that policies tolerate.
     cluster.kill_all().unwrap();
     thread::sleep(Duration::from_secs(12));
     cluster.start_all().unwrap();

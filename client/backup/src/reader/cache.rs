@@ -12,7 +12,7 @@ const ENTRIES_MAX: usize = 64;
 
 type Entries<T> = VecDeque<(u64, Arc<OnceCell<T>>)>;
 
-/// Objects by their number, least recently used first.
+/// An LRU cache of repository objects. The least recently used entry is at the front.
 #[derive(Default)]
 pub(super) struct Cache<T>(Mutex<Entries<T>>);
 

@@ -1,4 +1,4 @@
-//! Passes the access to one backup from process to process.
+//! Serializes the location and credentials that another process needs to read one backup.
 
 use std::{collections::BTreeMap, fmt};
 

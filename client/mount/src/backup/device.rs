@@ -48,7 +48,7 @@ impl BlockDevice for BackupDevice {
             match io {
                 Io::Read { offset, len } => this.read(offset, len).await,
                 Io::Extents { len, .. } => Ok(IoDone::Extents(vec![Run { len, data: true }])),
-                // The check has refused every write.
+                // Request validation has already rejected writes, so the remaining requests are no-ops.
                 _ => Ok(IoDone::Done),
             }
         }
