@@ -20,7 +20,7 @@ for binary in "$stage"/usr/bin/*; do patchelf --remove-rpath "$binary"; done
 
 file_system_tools=(mount umount findmnt blkid blockdev losetup mkfs.ext4 e2fsck resize2fs mkfs.xfs xfs_growfs xfs_repair)
 # For the chart's scripts, and for `kubectl exec` and `kubectl cp --retries`.
-shell_tools=(sh cat date df ls mkdir mv rm sha256sum sleep tail tar curl jq)
+shell_tools=(sh cat date df ln ls mkdir mv rm sha256sum sleep tail tar curl jq)
 "$scripts/copy-programs.sh" "$stage" /usr/bin "${file_system_tools[@]}" "${shell_tools[@]}"
 
 install -m 0644 /etc/mke2fs.conf "$stage/etc/"

@@ -14,6 +14,7 @@ if command -v helm >/dev/null; then
     helm template $chart --values "$values" >/dev/null
     helm lint --quiet --strict $chart --values "$values"
   done
+  scripts/check-device-links.sh
 else
   echo "helm is not installed: the chart is not checked"
 fi

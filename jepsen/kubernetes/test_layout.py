@@ -76,6 +76,9 @@ class Layout(TestCase):
         }
         self.assertEqual([found[node] for node in NODES], [("", 1), ("east", 2), ("", 1)])
         self.assertTrue((release.data_directory("node2") / "extra/slots").exists())
+        # Direct reads need both devices in the plugin, at the chunkserver's paths.
+        plugin = release.ready_pod("node", "node2")["metadata"]["name"]
+        kubectl("-n", "tidewater", "exec", plugin, "--", "ls", "/var/lib/tidewater/d0/slots", "/devices/extra/slots")
         release.install(f"--set=cluster.confirmChange={release.confirmation(release.refusal())}")
         writer.verify()
 

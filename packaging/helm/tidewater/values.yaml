@@ -150,6 +150,7 @@ node:
   # The kubelet's --root-dir, and not a link to it.
   kubeletDir: /var/lib/kubelet
   # Accept nodes with neither Linux 6.9 nor the nbd module, on which each restart of the plugin ends all mounts.
+  # This also turns direct reads off, with which a change of devices restarts the plugin.
   allowMountLoss: false
   # Evict a pod that has a controller when its volume is lost or becomes read-only. Every node may then evict any pod.
   replacePods: false

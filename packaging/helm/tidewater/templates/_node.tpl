@@ -26,3 +26,23 @@ terminationGracePeriodSeconds: 60
   hostPath: {path: /dev, type: Directory}
 {{ include "tidewater.tlsVolume" (list . "node") }}
 {{- end }}
+
+{{/*
+The host's directories that may hold a device, by their paths in the chunkserver's pod, as JSON. A change restarts the
+plugin, so there are none if a restart may end the mounts.
+*/}}
+{{- define "tidewater.deviceLinks" -}}
+{{- $links := dict }}
+{{- if not (or .Values.existingCluster.endpoints .Values.node.allowMountLoss) }}
+  {{- $server := .Values.cluster.chunkserver }}
+  {{- $_ := set $links "/var/lib/tidewater" (printf "%s/chunkserver" .Values.cluster.dataDir | clean) }}
+  {{- range append (values $server.nodes) $server }}
+    {{- range .devices }}
+      {{- if .path }}
+        {{- $_ := set $links (print "/devices/" .name) .path }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- toJson $links }}
+{{- end }}

@@ -59,11 +59,20 @@ spec:
     spec:
       {{- include "tidewater.nodePod" . | nindent 6 }}
       serviceAccountName: tidewater-node
-      # To measure the memory and network use of the pods' processes, and to read the kubelet's mount table.
+      # To measure the memory and network use of the pods' processes, and to read the kubelet's mount table and the
+      # chunkserver's devices.
       hostPID: true
       containers:
         - name: plugin
           command:
+            {{- with include "tidewater.deviceLinks" . | fromJson }}
+            - sh
+            - /etc/tidewater/scripts/link-devices.sh
+            {{- range $link, $directory := . }}
+            - {{ printf "%s=%s" $link $directory | quote }}
+            {{- end }}
+            - --
+            {{- end }}
             - tidewater-csi
             - node
             - --kubernetes
@@ -110,9 +119,12 @@ spec:
             {{- include "tidewater.nodeMounts" . | nindent 12 }}
             - {name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional}
             - {name: cgroup, mountPath: /host/cgroup, readOnly: true}
+            - {name: scripts, mountPath: /etc/tidewater/scripts, readOnly: true}
       volumes:
         {{- include "tidewater.nodeVolumes" . | nindent 8 }}
         - name: kubelet
           hostPath: {path: {{ quote $kubelet }}, type: Directory}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: scripts
+          configMap: {name: tidewater-scripts}
