@@ -76,6 +76,13 @@ struct Args {
     /// Also run the jobs of a comparison over vhost-user-blk
     #[arg(long)]
     with_vhost: bool,
+    /// Also run the read jobs of a comparison without direct reads, as if no primary were local
+    #[arg(long)]
+    with_indirect: bool,
+    /// Compare only the read jobs, on a clone of the filled volume. The peer's volume is then not written, and must
+    /// already be a clone of a filled volume
+    #[arg(long)]
+    clone: bool,
     /// Data in each store of a comparison (default 4 GiB, quick 1 GiB); the limit cases use at most 1 GiB
     #[arg(long)]
     prefill: Option<ByteSize>,
@@ -223,9 +230,16 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
         }
     }
 
-    let options = args.comparison(parent);
+    let mut options = args.comparison(parent);
     options.check()?;
     let wants = |reference| plan.references.contains(&reference);
+    if args.clone {
+        ensure!(
+            !wants(Reference::Ceph) && plan.cases.is_empty(),
+            "--clone needs --only with alone, peer or release; `states --ceph` measures Ceph's clones"
+        );
+        options = options.for_clones()?;
+    }
     let with_ceph = wants(Reference::Ceph) && available(compare::check_ceph(), args)?.is_some();
     let baseline = match &args.baseline {
         Some(binary) if wants(Reference::Release) || args.only.is_empty() => {
@@ -237,8 +251,18 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
     let baseline = baseline.as_deref();
     let peer = wants(Reference::Peer).then_some(&args.peer);
     if plan.alone || with_ceph || baseline.is_some() || peer.is_some() {
-        let Args { with_library, with_vhost, .. } = *args;
-        let stores = compare::Stores { with_ceph, baseline, peer, with_library, with_vhost };
+        let Args { with_library, with_vhost, with_indirect, clone: on_clones, no_limits, .. } =
+            *args;
+        let stores = compare::Stores {
+            with_ceph,
+            baseline,
+            peer,
+            with_library,
+            with_vhost,
+            with_indirect,
+            on_clones,
+            no_limits,
+        };
         stores.compare(&options, &mut report.comparisons)?;
     }
     if !plan.cases.is_empty() {

@@ -15,11 +15,14 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
 use tidewater_launcher::{ScratchDir, wait_until};
+use tidewater_proto::geometry::CHUNK_BYTES;
 
 use crate::number::median;
 
 /// Time for fio to end its jobs.
 const STOP_MAX: Duration = Duration::from_secs(5);
+/// With this mean, random reads reach 99.7 % of the chunks at least twice.
+const WARM_UP_READS_PER_CHUNK: u64 = 8;
 
 /// Where the job files and the scripts are: `TIDEWATER_BENCH_FILES`, or the directory that this crate was built from.
 pub fn files() -> &'static Path {
@@ -298,18 +301,23 @@ impl Device {
         run(self.writer(writes).arg(format!("--io_size={bytes}")))
     }
 
-    /// A fio command that stays a single process, so that one signal stops it.
+    /// Reads a few random blocks of each chunk, so that servers and clients have cached the chunks' locations.
+    pub(crate) fn warm_up_reads(&self) -> anyhow::Result<()> {
+        let reads = WARM_UP_READS_PER_CHUNK * self.bytes.div_ceil(CHUNK_BYTES);
+        let mut command = self.command(["--rw=randread", "--bs=4k", "--iodepth=32"]);
+        run(command.arg(format!("--io_size={}k", 4 * reads)))
+    }
+
     pub(crate) fn writer(&self, writes: Writes) -> Command {
+        self.command(writes.options)
+    }
+
+    /// A fio command that stays a single process, so that one signal stops it.
+    fn command(&self, pattern: [&str; 3]) -> Command {
         let mut command = Command::new("fio");
         command.envs(self.variables.iter().cloned());
-        command.args([
-            "--name=writer",
-            "--thread",
-            "--direct=1",
-            "--randrepeat=0",
-            "--norandommap",
-        ]);
-        command.args(writes.options).args(&self.engine).arg(format!("--size={}", self.bytes));
+        command.args(["--name=load", "--thread", "--direct=1", "--randrepeat=0", "--norandommap"]);
+        command.args(pattern).args(&self.engine).arg(format!("--size={}", self.bytes));
         command
     }
 }

@@ -13,6 +13,7 @@ use tidewater_launcher::{
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 
 use crate::{
+    features::tidewater,
     fio::{Call, Device, Job},
     frontend::Frontend,
     library::Place,
@@ -20,6 +21,8 @@ use crate::{
 };
 
 const VOLUME: &str = "bench";
+/// The filled volume, if [`VOLUME`] is a clone.
+const PARENT: &str = "parent";
 /// Default size of the part that is written before the first job, and that the jobs stay in.
 pub const FILLED_BYTES: u64 = 4 << 30;
 /// The filled part has at least this many segments, so that every server can be a primary.
@@ -35,6 +38,7 @@ const IO_LIMIT: Duration = Duration::from_mins(1);
 
 /// The settings in which the measured clusters differ.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 pub(crate) struct Setup {
     /// Defaults to the harness's binary.
     pub(crate) binary: Option<PathBuf>,
@@ -50,6 +54,10 @@ pub(crate) struct Setup {
     pub(crate) scrub: bool,
     /// Whether the library may open the volume while the gateway has it.
     pub(crate) is_shared: bool,
+    /// Whether the volume is a clone that inherits all its data.
+    pub(crate) is_clone: bool,
+    /// Whether the gateway sends every read to the primary, as it does when the primary is on another host.
+    pub(crate) is_indirect: bool,
 }
 
 impl Setup {
@@ -66,6 +74,8 @@ impl Setup {
             journal_bytes: JOURNAL_BYTES,
             scrub: true,
             is_shared: false,
+            is_clone: false,
+            is_indirect: false,
         }
     }
 }
@@ -90,7 +100,7 @@ impl Scene {
 
     pub(crate) fn start_with(directory: Option<PathBuf>, setup: &Setup) -> anyhow::Result<Self> {
         let filled_bytes = setup.filled_bytes;
-        let spec = ClusterSpec {
+        let mut spec = ClusterSpec {
             binary: setup.binary.clone(),
             metas: setup.metas,
             chunkservers: 3,
@@ -107,19 +117,45 @@ impl Scene {
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         };
+        if setup.is_indirect {
+            // A clone has the second gateway, because the first one fills the parent.
+            let gateway = Daemon::Gateway(usize::from(setup.is_clone));
+            let variable = ("TIDEWATER_DIRECT_READS".to_owned(), "0".to_owned());
+            spec.variables.insert(gateway, vec![variable]);
+        }
         let mut cluster = Cluster::start(spec)?;
-        cluster.create_volume(VOLUME, 2 * filled_bytes, REPLICAS, Durability::Sync)?;
+        let filled = if setup.is_clone { PARENT } else { VOLUME };
+        cluster.create_volume(filled, 2 * filled_bytes, REPLICAS, Durability::Sync)?;
         let mode = if setup.is_shared { ExportMode::Shared } else { ExportMode::Exclusive };
-        let export =
-            ExportSpec { mode, take_over: !setup.is_shared, ..ExportSpec::exclusive(VOLUME) };
-        let gateway = cluster.add_gateway(&[export])?;
-        let scene = Self { cluster, gateway, filled_bytes };
-        scene.device()?.fill().context("filling the volume")?;
+        let export = |volume| ExportSpec {
+            mode,
+            take_over: !setup.is_shared,
+            ..ExportSpec::exclusive(volume)
+        };
+        let gateway = cluster.add_gateway(&[export(filled)])?;
+        let mut scene = Self { cluster, gateway, filled_bytes };
+        scene.device_of(filled)?.fill().context("filling the volume")?;
+        if setup.is_clone {
+            let snapshot = format!("{PARENT}@filled");
+            scene.cluster.stop(gateway)?;
+            tidewater(&scene.cluster, &["snapshot", "create", &snapshot])?;
+            tidewater(&scene.cluster, &["snapshot", "clone", &snapshot, VOLUME])?;
+            scene.gateway = scene.cluster.add_gateway(&[export(VOLUME)])?;
+        }
         Ok(scene)
     }
 
-    fn uri(&self) -> anyhow::Result<String> {
-        let uri = self.cluster.nbd_unix_uri(self.gateway, VOLUME);
+    /// Empties the write buffers, so that all reads reach the disk. Skips a release that cannot destage on request.
+    pub(crate) fn destage(&self) -> anyhow::Result<()> {
+        let metrics = scrape::metrics(self.cluster.metrics_address(Daemon::Chunkserver(0)))?;
+        if scrape::total(&metrics, "tidewater_requested_destages_total").is_some() {
+            self.cluster.destage()?;
+        }
+        Ok(())
+    }
+
+    fn uri(&self, volume: &str) -> anyhow::Result<String> {
+        let uri = self.cluster.nbd_unix_uri(self.gateway, volume);
         uri.context("the path of --dir is too long for a socket")
     }
 
@@ -147,8 +183,12 @@ impl Scene {
 
     /// The filled part of the volume, as fio reaches it over NBD.
     pub(crate) fn device(&self) -> anyhow::Result<Device> {
+        self.device_of(VOLUME)
+    }
+
+    fn device_of(&self, volume: &str) -> anyhow::Result<Device> {
         Ok(Device {
-            engine: vec!["--ioengine=nbd".to_owned(), format!("--uri={}", self.uri()?)],
+            engine: vec!["--ioengine=nbd".to_owned(), format!("--uri={}", self.uri(volume)?)],
             variables: Vec::new(),
             bytes: self.filled_bytes,
             servers: self.cluster.pids(),
@@ -189,7 +229,7 @@ impl Scene {
     ) -> anyhow::Result<Vec<Job>> {
         let chunkservers =
             (0..self.cluster.spec().chunkservers).map(|i| self.cluster.pid(Daemon::Chunkserver(i)));
-        let uri = self.uri()?;
+        let uri = self.uri(VOLUME)?;
         let call = Call {
             label: "nbd",
             jobs,

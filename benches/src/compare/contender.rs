@@ -13,6 +13,7 @@ use super::{
     ceph::Ceph,
     child::Child,
     drain::{self, Drain, Until},
+    gateway::GatewayMeter,
     native::{self, Client},
     smoothness::worst_windows,
     trickle::Trickle,
@@ -74,13 +75,15 @@ pub(super) struct Load {
     pub(super) length: Length,
     /// Amount of 4 KiB random writes immediately before the job.
     pub(super) warm_up_bytes: u64,
+    /// Whether [`Device::warm_up_reads`] runs immediately before the job.
+    pub(super) warms_up_reads: bool,
     /// A writer that runs beside the job, on its own connection.
     pub(super) beside: Option<Writes>,
 }
 
 impl Load {
     pub(super) fn of(job: &'static str) -> Self {
-        Self { job, length: Length::Seconds, warm_up_bytes: 0, beside: None }
+        Self { job, length: Length::Seconds, warm_up_bytes: 0, warms_up_reads: false, beside: None }
     }
 }
 
@@ -145,6 +148,15 @@ impl Contender {
         }
     }
 
+    /// `None` if the measured jobs use no gateway.
+    fn start_gateway_meter(&self) -> anyhow::Result<Option<GatewayMeter>> {
+        let Store::Tidewater { scene, .. } = &self.store else { return Ok(None) };
+        if matches!(self.client, Some(Client::Library(_))) {
+            return Ok(None);
+        }
+        GatewayMeter::start(scene.cluster.pid(scene.gateway)?).map(Some)
+    }
+
     fn stop_trickle(&mut self) -> anyhow::Result<()> {
         let Store::Tidewater { trickle, .. } = &mut self.store else { return Ok(()) };
         trickle.take().map_or(Ok(()), Trickle::stop)
@@ -162,6 +174,9 @@ impl Contender {
         let device = self.device()?;
         if load.warm_up_bytes > 0 {
             device.write(Writes::SMALL, load.warm_up_bytes)?;
+        }
+        if load.warms_up_reads {
+            device.warm_up_reads()?;
         }
         let writer = load.beside.map(|writes| self.start_writer(&device, writes)).transpose()?;
         let turn = self.measure(&device, load, options)?;
@@ -181,6 +196,7 @@ impl Contender {
             Length::Amount(amount) => (limit, Some(amount.total_bytes())),
         };
         let mut meter = Meter::start(&device.servers)?;
+        let gateway_meter = self.start_gateway_meter()?;
         let job = if let Some(client) = &self.client {
             native::measure(client, device, load.job, seconds, bytes)?
         } else {
@@ -191,9 +207,10 @@ impl Contender {
             }
             device.measure_with(self.name, load.job, seconds, &more.join(" "))?
         };
+        let gateway = gateway_meter.map(GatewayMeter::finish).transpose()?;
         let switches = meter.lap()?.switches;
         let Length::Amount(amount) = load.length else {
-            return Ok(Turn { job, switches, sustained: None });
+            return Ok(Turn { job, switches, sustained: None, gateway });
         };
         let drain = drain::wait(slice::from_mut(&mut meter), Until::DRAINED)?[0];
         let written = job.writes as u64 * amount.block_bytes;
@@ -205,7 +222,7 @@ impl Contender {
             is_undrained: drain.is_unfinished,
             ..Sustained::default()
         };
-        Ok(Turn { job, switches, sustained: Some(sustained) })
+        Ok(Turn { job, switches, sustained: Some(sustained), gateway })
     }
 
     /// Starts a background write load, which stops when the returned process handle is dropped.

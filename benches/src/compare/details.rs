@@ -39,7 +39,7 @@ pub(super) fn header() -> String {
 }
 
 /// The row for the turns of one store. `limit` is the disk's, in requests per second.
-pub(super) fn line(title: &str, store: &str, turns: &[Turn], limit: f64) -> String {
+pub(super) fn line(title: &str, store: &str, turns: &[Turn], limit: Option<f64>) -> String {
     let sustained = || turns.iter().filter_map(|turn| turn.sustained);
     let lowest = |figure: fn(Sustained) -> Option<f64>| {
         sustained().filter_map(figure).reduce(f64::min).map_or_else(String::new, shown)
@@ -49,11 +49,12 @@ pub(super) fn line(title: &str, store: &str, turns: &[Turn], limit: f64) -> Stri
         None => String::new(),
     };
     let latency_us = turns.iter().map(|turn| turn.job.latency_max_us).fold(0.0, f64::max);
+    let iops = median(turns.iter().map(|turn| turn.charged().iops));
     row![
         title,
         marked(store, turns),
         shown(median(turns.iter().map(|turn| turn.charged().mbps))),
-        shown(median(turns.iter().map(|turn| turn.charged().iops / limit))),
+        limit.map_or_else(String::new, |limit| shown(iops / limit)),
         shown(median(turns.iter().map(|turn| turn.charged().cpu_servers * 1e3))),
         shown(median(turns.iter().map(|turn| turn.charged().cpu() * 1e3))),
         lowest(|it| Some(it.multiple)),
@@ -92,7 +93,7 @@ mod tests {
             latency_max_us: 7e3,
             ..Job::default()
         };
-        Turn { job, switches: 40.0, sustained }
+        Turn { job, switches: 40.0, sustained, gateway: None }
     }
 
     #[test]
@@ -101,7 +102,7 @@ mod tests {
             Sustained { multiple: 3.0, worst_windows: [Some(0.5), None], ..Sustained::default() };
         let cut = Sustained { multiple: 1.5, is_cut_short: true, ..full };
         assert_eq!(
-            line("job", "Ceph", &[turn(Some(full)), turn(Some(cut))], 20.0),
+            line("job", "Ceph", &[turn(Some(full)), turn(Some(cut))], Some(20.0)),
             format!(
                 "| job | Ceph, {CUT_SHORT} | 2.00 | 0.25 | 8.00 | 9.00 | 1.50 | 0.00 | 0.00 | 0.50 | | 7.00 | 4.00 |"
             )
@@ -112,7 +113,7 @@ mod tests {
     #[test]
     fn read_job_has_no_write_figures() {
         assert_eq!(
-            line("job", "Ceph", &[turn(None)], 20.0),
+            line("job", "Ceph", &[turn(None)], Some(20.0)),
             "| job | Ceph | 2.00 | 0.25 | 8.00 | 9.00 | | | | | | 7.00 | 4.00 |"
         );
     }

@@ -13,6 +13,7 @@
 //! | `trickle` | light writes that postpone a waiting cluster's idle-time work |
 //! | `child` | child processes that never outlive the benchmark |
 //! | `table`, `details` | the table of ratios, and that of each store's own figures |
+//! | `gateway` | the gateway's CPU time, memory and direct reads |
 
 mod cases;
 mod ceph;
@@ -21,6 +22,7 @@ mod contender;
 mod details;
 mod disk;
 pub(crate) mod drain;
+mod gateway;
 mod native;
 mod peer;
 mod rows;
@@ -126,6 +128,20 @@ impl Options {
         Ok(())
     }
 
+    /// Restricts the jobs to reads, because writes would replace the data that a clone inherits.
+    pub(crate) fn for_clones(self) -> anyhow::Result<Self> {
+        let reads = rows::ROWS.iter().filter(|row| row.kind == rows::Kind::Reads);
+        let reads: Vec<_> = reads.map(|row| row.name.to_owned()).collect();
+        for job in &self.jobs {
+            ensure!(
+                reads.contains(job),
+                "--clone cannot run {job}; choose from {}",
+                reads.join(", ")
+            );
+        }
+        Ok(if self.jobs.is_empty() { Self { jobs: reads, ..self } } else { self })
+    }
+
     fn wants(&self, job: &str) -> bool {
         self.jobs.is_empty() || self.jobs.iter().any(|wanted| wanted == job)
     }
@@ -168,6 +184,14 @@ mod tests {
         let options = Options::example(&[SMALL_WRITES, "seqread-never-idle"]);
         let names: Vec<_> = rows::selected(&options).map(|row| row.name).collect();
         assert_eq!(names, ["seqread-after-writes", "seqread-never-idle", SMALL_WRITES]);
+    }
+
+    #[test]
+    fn clones_run_only_jobs_that_write_nothing() {
+        let jobs = |jobs: &[&str]| Options::example(jobs).for_clones().map(|options| options.jobs);
+        assert_eq!(jobs(&[]).expect("valid"), ["randread-4k-qd1", "randread-4k-qd32", LARGE_READS]);
+        assert_eq!(jobs(&[LARGE_READS]).expect("valid"), [LARGE_READS]);
+        assert!(jobs(&["seqread-after-writes"]).is_err());
     }
 
     #[test]

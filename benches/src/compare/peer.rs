@@ -38,8 +38,13 @@ impl PeerArgs {
         self.peer_fio.iter().flat_map(|options| options.split_whitespace())
     }
 
-    /// Fills the peer's volume. The device keeps its results in `scratch`.
-    pub(super) fn fill(&self, options: &Options, scratch: &ScratchDir) -> anyhow::Result<Device> {
+    /// Fills the peer's volume, unless it is a clone and inherits its data. The device keeps its results in `scratch`.
+    pub(super) fn prepare(
+        &self,
+        options: &Options,
+        scratch: &ScratchDir,
+        is_clone: bool,
+    ) -> anyhow::Result<Device> {
         let device = Device {
             engine: self.engine().map(str::to_owned).collect(),
             variables: Vec::new(),
@@ -47,7 +52,9 @@ impl PeerArgs {
             servers: self.peer_pids.clone(),
             scratch: scratch.path().to_path_buf(),
         };
-        device.fill().context("cannot fill the peer's volume; check --peer-fio")?;
+        if !is_clone {
+            device.fill().context("cannot fill the peer's volume; check --peer-fio")?;
+        }
         Ok(device)
     }
 }

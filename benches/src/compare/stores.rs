@@ -13,6 +13,7 @@ use super::{
     contender::{Amount, CEPH, Contender, Length, Load, PEER, finish_idle_work, take_turns},
     details,
     disk::Disk,
+    gateway,
     native::Client,
     peer::PeerArgs,
     rows::{self, Kind, Row},
@@ -28,6 +29,7 @@ use crate::{
 
 /// The names of Tidewater's clusters in the tables.
 const NBD: &str = "Tidewater";
+const INDIRECT: &str = "Tidewater without direct reads";
 const LIBRARY: &str = "Tidewater's library";
 const VHOST: &str = "Tidewater's vhost-user";
 const BASELINE: &str = "baseline";
@@ -56,6 +58,7 @@ pub fn stores(
 
 /// The stores that take turns with the binary under test.
 #[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Stores<'a> {
     pub(crate) with_ceph: bool,
     pub(crate) baseline: Option<&'a Path>,
@@ -64,6 +67,12 @@ pub(crate) struct Stores<'a> {
     pub(crate) with_library: bool,
     /// Adds such a cluster that is measured over vhost-user-blk.
     pub(crate) with_vhost: bool,
+    /// Adds such a cluster for the read jobs, whose gateway sends every read to the primary.
+    pub(crate) with_indirect: bool,
+    /// Whether each store's volume is a clone that inherits its data.
+    pub(crate) on_clones: bool,
+    /// Omits the runs that measure the disk's limit.
+    pub(crate) no_limits: bool,
 }
 
 impl Stores<'_> {
@@ -76,8 +85,9 @@ impl Stores<'_> {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let shards = (cores / SERVERS).clamp(1, SHARDS_MAX);
         let scratch = ScratchDir::create(Some(&options.parent))?;
-        let peer = self.peer.map(|peer| peer.fill(options, &scratch)).transpose()?;
-        let disk = Disk::fill(options, &scratch)?;
+        let peer =
+            self.peer.map(|peer| peer.prepare(options, &scratch, self.on_clones)).transpose()?;
+        let disk = (!self.no_limits).then(|| Disk::fill(options, &scratch)).transpose()?;
         // Ceph comes first, because it outlives the Tidewater clusters.
         let mut contenders = Vec::new();
         let mut references = Vec::new();
@@ -95,12 +105,16 @@ impl Stores<'_> {
         references.extend(peer.as_ref().map(|peer| (PEER, format!("`{}`", peer.engine.join(" ")))));
 
         let first = tables.len();
-        let method = method(options);
+        let method = method(options, self.on_clones);
         let mut pairs = Vec::new();
-        let others = [self.with_vhost.then_some(VHOST), self.with_library.then_some(LIBRARY)];
-        let clients: Vec<_> = std::iter::once(NBD).chain(others.into_iter().flatten()).collect();
+        let clients = self.clients();
+        if self.with_indirect {
+            references
+                .push((INDIRECT, "the same binary with `TIDEWATER_DIRECT_READS=0`".to_owned()));
+        }
         for (theirs, description) in references {
-            for &ours in clients.iter().filter(|&&ours| ours == NBD || theirs != BASELINE) {
+            let is_other_store = matches!(theirs, CEPH | PEER);
+            for &ours in clients.iter().filter(|&&ours| ours == NBD || is_other_store) {
                 let note = format!("{method} Reference: {description}.");
                 tables.push(Comparison::new(&format!("{ours} / {theirs}"), note));
                 pairs.push([ours, theirs]);
@@ -108,16 +122,25 @@ impl Stores<'_> {
         }
         let note = if pairs.is_empty() { format!("{method} ") } else { String::new() };
         tables.push(Comparison::listing("Each store", note + details::NOTE, details::header()));
+        tables.push(Comparison::listing(
+            "Rates and costs",
+            gateway::NOTE.to_owned(),
+            gateway::header(),
+        ));
 
         let lasting = contenders.len();
         let mut running = None;
         for row in rows::selected(options) {
+            let takes_part = |name: &str| name != INDIRECT || row.kind == Kind::Reads;
+            contenders.retain(|contender| takes_part(contender.name()));
             // Small writes get new clusters even if the journal is the same, so that no earlier work is charged to them.
             let is_small = matches!(row.kind, Kind::SmallWrites { .. });
             if running.replace(is_small) != Some(is_small) {
                 contenders.truncate(lasting);
-                let start = |name, binary| tidewater(name, binary, options, shards, is_small);
-                for &name in &clients {
+                let start = |name, binary| {
+                    tidewater(name, binary, options, shards, is_small, self.on_clones)
+                };
+                for &name in clients.iter().filter(|name| takes_part(name)) {
                     contenders.push(start(name, None)?);
                 }
                 if self.baseline.is_some() {
@@ -127,31 +150,56 @@ impl Stores<'_> {
                 contenders.extend(peer.clone().map(|peer| Contender::peer(peer, buffer_bytes)));
             }
             let runs = measure(row, &mut contenders, options)?;
-            let limit = disk.limit(row, options)?;
+            let limit = disk.as_ref().map(|disk| disk.limit(row, options)).transpose()?;
             let runs: BTreeMap<_, _> = contenders.iter().map(Contender::name).zip(runs).collect();
-            let (listing, ratios) =
-                tables[first..].split_last_mut().expect("the listing was added");
-            for (table, pair) in ratios.iter_mut().zip(&pairs) {
-                let [ours, theirs] = pair.map(|name| &runs[name]);
-                let name = details::marked(row.title, ours.iter().chain(theirs));
-                table.push(Pair::new(&name, ours, theirs, goals(pair[1], row)));
-                eprintln!("{}", table.latest(1));
-            }
-            for (store, turns) in &runs {
-                listing.push_line(details::line(row.title, store, turns, limit));
-            }
-            eprintln!("{}", listing.latest(runs.len()));
+            record(row, &runs, limit, &pairs, &mut tables[first..]);
         }
+        tables[first..].iter_mut().for_each(Comparison::push_geometric_mean);
         Ok(())
+    }
+
+    /// The clusters of the binary under test.
+    fn clients(&self) -> Vec<&'static str> {
+        let clients = [
+            Some(NBD),
+            self.with_indirect.then_some(INDIRECT),
+            self.with_vhost.then_some(VHOST),
+            self.with_library.then_some(LIBRARY),
+        ];
+        clients.into_iter().flatten().collect()
     }
 }
 
-fn method(options: &Options) -> String {
+/// Adds a job's runs to `tables`, which has a table for each of `pairs` and then the two listings.
+fn record(
+    row: Row,
+    runs: &BTreeMap<&str, Vec<Turn>>,
+    disk_limit: Option<f64>,
+    pairs: &[[&str; 2]],
+    tables: &mut [Comparison],
+) {
+    let (ratios, [listing, costs]) =
+        tables.split_last_chunk_mut().expect("the listings were added");
+    for (table, pair) in ratios.iter_mut().zip(pairs) {
+        let [Some(ours), Some(theirs)] = pair.map(|name| runs.get(name)) else { continue };
+        let name = details::marked(row.title, ours.iter().chain(theirs));
+        table.push(Pair::new(&name, ours, theirs, goals(pair[1], row)));
+        eprintln!("{}", table.latest(1));
+    }
+    for (store, turns) in runs {
+        listing.push_line(details::line(row.title, store, turns, disk_limit));
+        costs.push_line(gateway::line(row.title, store, turns));
+    }
+    eprintln!("{}\n{}", listing.latest(runs.len()), costs.latest(runs.len()));
+}
+
+fn method(options: &Options, on_clones: bool) -> String {
+    let clone = if on_clones { "a clone of " } else { "" };
     let Options { rounds, seconds, multiple, .. } = options;
     let [prefill, journal, overlay, small] =
         [options.prefill_bytes, JOURNAL_BYTES, OVERLAY_BYTES, options.journal_bytes].map(ByteSize);
     format!(
-        "Medians of {rounds} runs on {prefill}. Reads last {seconds} s, or one pass after 1/{SCATTERED_SHARE} of \
+        "Medians of {rounds} runs on {clone}{prefill}. Reads last {seconds} s, or one pass after 1/{SCATTERED_SHARE} of \
          the data was overwritten. A write run lasts until it has written {multiple} times the store's write \
          buffer, or for at most {}, and includes deferred work. A Tidewater shard has two overlays of at most \
          {overlay} and a journal of {journal}, or {small} for the 4 KiB writes and the mix.",
@@ -165,6 +213,7 @@ fn tidewater(
     options: &Options,
     shards: usize,
     is_small: bool,
+    is_clone: bool,
 ) -> anyhow::Result<Contender> {
     let journal_bytes = if is_small { options.journal_bytes } else { JOURNAL_BYTES };
     // A small write stays in the journal for as long as it is in an overlay. A large one may bypass the journal.
@@ -175,11 +224,14 @@ fn tidewater(
         journal_bytes,
         scrub: false,
         is_shared: name == LIBRARY,
+        is_clone,
+        is_indirect: name == INDIRECT,
         ..Setup::of(options.prefill_bytes)
     };
     eprintln!("starting {name} with a journal of {}", ByteSize(journal_bytes));
     let scene = Scene::start_with(Some(options.parent.clone()), &setup);
     let mut scene = scene.with_context(|| format!("starting {name}"))?;
+    scene.destage()?;
     let client = match name {
         LIBRARY => Some(Client::Library(scene.place())),
         VHOST => Some(Client::Gateway(Frontend::VhostUser(scene.serve_vhost_user()?))),
@@ -215,7 +267,7 @@ fn loads(row: Row, buffers: &[u64], options: &Options) -> Vec<Load> {
         ..timed
     };
     let load = |&buffer: &u64| match row.kind {
-        Kind::Reads => timed,
+        Kind::Reads => Load { warms_up_reads: true, ..timed },
         Kind::ReadsAfterWrites => {
             let warm_up_bytes = (options.prefill_bytes / SCATTERED_SHARE).next_multiple_of(4096);
             Load { length: Length::OnePass, warm_up_bytes, ..timed }

@@ -163,6 +163,18 @@ impl Comparison {
         self.pairs.push(pair);
     }
 
+    /// Adds the geometric mean of the throughput ratios, if the table has several jobs.
+    pub(super) fn push_geometric_mean(&mut self) {
+        let ratios: Vec<_> =
+            self.pairs.iter().filter_map(|pair| pair.iops).map(Ratio::value).collect();
+        let jobs = ratios.len();
+        if jobs > 1 {
+            let mean = ratios.iter().product::<f64>().powf(1.0 / jobs as f64);
+            let name = format!("geometric mean of {jobs} jobs");
+            self.lines.push(row![name, format!("{mean:.2}"), "", "", "", "", ""]);
+        }
+    }
+
     pub(super) fn push_line(&mut self, line: String) {
         self.lines.push(line);
     }
@@ -240,6 +252,16 @@ mod tests {
         assert!(missed(run(910.0, &[109.0], 1.09, Some(10.9))).is_empty());
         assert_eq!(missed(run(890.0, &[50.0], 0.5, Some(5.0))), ["throughput"]);
         assert_eq!(missed(run(2e3, &[111.0], 1.11, Some(11.1))), ["p99", "CPU", "disk"]);
+    }
+
+    #[test]
+    fn geometric_mean_needs_several_jobs() {
+        let [slow, fast, theirs] = [5.0, 80.0, 10.0].map(|iops| [run(iops, &[5.0], 1.0, None)]);
+        let mut table = table(&slow, &theirs, Goals::default());
+        table.push_geometric_mean();
+        table.push(Pair::new("other", &fast, &theirs, Goals::default()));
+        table.push_geometric_mean();
+        assert_eq!(table.lines[2..], ["| geometric mean of 2 jobs | 2.00 | | | | | |"]);
     }
 
     #[test]

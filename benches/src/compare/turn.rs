@@ -1,7 +1,7 @@
 //! The result of one store's turn on a job, and the charging of deferred work to it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{drain::Drain, usage::Usage};
+use super::{drain::Drain, gateway::GatewayUsage, usage::Usage};
 use crate::fio::Job;
 
 /// One run of a job on one store.
@@ -13,6 +13,8 @@ pub(super) struct Turn {
     pub(super) switches: f64,
     /// Present for a job that writes a set amount.
     pub(super) sustained: Option<Sustained>,
+    /// Present if the job ran through a Tidewater gateway.
+    pub(super) gateway: Option<GatewayUsage>,
 }
 
 /// The additional results of a job that writes a set amount.
@@ -89,7 +91,7 @@ mod tests {
         let drain =
             Usage { seconds: 1.0, cpu_seconds: 0.375, switches: 0.0, written_bytes: 3_072_000.0 };
         let sustained = Some(Sustained { drain, ..Sustained::default() });
-        Turn { job, switches: 2.0 * writes, sustained }
+        Turn { job, switches: 2.0 * writes, sustained, gateway: None }
     }
 
     #[test]

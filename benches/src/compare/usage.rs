@@ -52,9 +52,7 @@ impl Meter {
         let mut switches = BTreeMap::new();
         let mut written_bytes = 0;
         for pid in pids {
-            let path = format!("/proc/{pid}/io");
-            let io = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-            written_bytes += field(&io, "\nwrite_bytes:").unwrap_or(0);
+            written_bytes += io_counter(*pid, "\nwrite_bytes:")?;
             for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
                 // A thread may exit at any time.
                 let Ok(status) = fs::read_to_string(thread.path().join("status")) else { continue };
@@ -81,6 +79,17 @@ impl Meter {
         *self = next;
         Ok(usage)
     }
+}
+
+/// The bytes that a process has read from disks since it started.
+pub(super) fn disk_read_bytes(pid: u32) -> anyhow::Result<u64> {
+    io_counter(pid, "\nread_bytes:")
+}
+
+fn io_counter(pid: u32, label: &str) -> anyhow::Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    let io = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    Ok(field(&io, label).unwrap_or(0))
 }
 
 /// The number that follows `label`.

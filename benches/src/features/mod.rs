@@ -142,7 +142,7 @@ impl Feature {
 }
 
 /// Runs a `tidewater` command against the cluster, and returns its output.
-fn tidewater(cluster: &Cluster, args: &[&str]) -> anyhow::Result<serde_json::Value> {
+pub(crate) fn tidewater(cluster: &Cluster, args: &[&str]) -> anyhow::Result<serde_json::Value> {
     let mut command = Command::new(binary()?);
     command.args(args).args(["-o", "json", "--timeout", "1m", "--endpoint"]);
     let ran = command.arg(cluster.endpoints().join(",")).output()?;

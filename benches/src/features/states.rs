@@ -219,6 +219,9 @@ impl Turn<'_, '_> {
         let mut meter = Meter::start(&pids)?;
         let (figures, during) =
             self.store.on_device(volume, self.args.filled_bytes(), |device| {
+                if job == READS {
+                    device.warm_up_reads()?;
+                }
                 let figures = device.measure_with(&label, job, seconds, options)?;
                 Ok((figures, meter.lap()?))
             })?;
