@@ -3,15 +3,16 @@
 //!
 //! An estimate starts from the server's devices. Under load it follows the measured ratio of requests to the
 //! utilisation of the busiest device or of the shard threads, which accounts for caching and for CPU time.
+//! Servers with the same devices share one estimate, unless a load has shown that they differ.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tidewater_predict::balancer::Cost;
+use tidewater_predict::{balancer::Cost, planner::UTILISATION_MAX};
 use tidewater_proto::ids::ServerId;
 
 use super::{
-    device::{BUSY, Device},
+    device::{BUSY, Device, LASTING_INTERVALS},
     fit::Fit,
 };
 use crate::{state::rows::ServerRow, telemetry::ServerLoad};
@@ -30,6 +31,12 @@ const PRIOR_WEIGHT: f64 = 0.1;
 const FORGETTING: f64 = 0.02;
 /// Servers are twins if their devices are configured alike, and measure within this factor of each other.
 const TWIN_FACTOR: f64 = 3.0;
+/// Figures of twins that lie within this factor differ only by noise. A saturated server still exceeds its limit
+/// if its costs are lowered by this factor.
+const NOISE_FACTOR: f64 = 1.2;
+/// The request sizes at which the costs of twins are compared.
+const SMALL_BYTES: f32 = 4_096.0;
+const LARGE_BYTES: f32 = 1_048_576.0;
 
 /// The client requests that reach one server, per second.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,7 +58,7 @@ impl Requests {
 /// What an estimate rests on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Basis {
-    /// The typical figures of the devices' tiers.
+    /// The typical figures of the devices' tiers, those of a twin, or an extrapolation from a light load.
     #[default]
     Assumed,
     Configured,
@@ -88,6 +95,11 @@ struct Known {
     devices: BTreeMap<String, Device>,
     requests: Fit,
     was_saturated: bool,
+    /// Whether client requests have caused a lasting utilisation of `LOAD_MIN`.
+    was_loaded: bool,
+    /// The consecutive intervals with such a utilisation.
+    #[serde(skip)]
+    loaded_intervals: u32,
     #[serde(skip)]
     saturated_seconds: f64,
     /// The costs that the devices alone suggest.
@@ -115,6 +127,33 @@ fn cost([read, write, byte]: [f64; 3]) -> Cost {
     Cost { read: read as f32, write: write as f32, byte: byte as f32 }
 }
 
+fn is_noise(left: f64, right: f64) -> bool {
+    left.max(right) <= NOISE_FACTOR * left.min(right)
+}
+
+/// Gives servers of one class their median figures, except where a load has shown a real difference.
+fn level(class: &mut [&mut Estimate]) {
+    let middle = class.len() / 2;
+    class.sort_by(|a, b| b.latency.total_cmp(&a.latency));
+    let latency = class[middle].latency;
+    class.sort_by(|a, b| a.cost.of_read(SMALL_BYTES).total_cmp(&b.cost.of_read(SMALL_BYTES)));
+    let median = class[middle].cost;
+    let samples = |cost: Cost| {
+        [cost.of_read(SMALL_BYTES), cost.of_write(SMALL_BYTES), cost.of_read(LARGE_BYTES)]
+    };
+    for estimate in class {
+        if estimate.basis < Basis::Measured || is_noise(estimate.latency, latency) {
+            estimate.latency = latency;
+        }
+        // Lower costs would hide an overload that is being measured.
+        let is_overloaded = estimate.utilisation > Some(UTILISATION_MAX as f32);
+        let mut pairs = samples(estimate.cost).into_iter().zip(samples(median));
+        if !is_overloaded && pairs.all(|(own, median)| is_noise(own.into(), median.into())) {
+            estimate.cost = median;
+        }
+    }
+}
+
 impl Capacities {
     /// Takes an interval of `seconds` for all registered servers.
     pub(super) fn observe<'a>(
@@ -136,6 +175,7 @@ impl Capacities {
             (known.class.clone(), (known.nominal, costs))
         });
         let exemplars: BTreeMap<_, _> = exemplars.collect();
+        let mut classes = BTreeMap::<&str, Vec<_>>::new();
         for known in self.0.values_mut() {
             let (nominal, costs) = exemplars[&known.class];
             let is_twin = known.estimate.basis == Basis::Assumed
@@ -143,6 +183,10 @@ impl Capacities {
             let slower = |i: usize| known.nominal[i].max(if is_twin { costs[i] } else { 0.0 });
             let prior = std::array::from_fn(slower);
             known.estimate.cost = cost(known.requests.solve(prior, PRIOR_WEIGHT));
+            classes.entry(&known.class).or_default().push(&mut known.estimate);
+        }
+        for class in classes.values_mut() {
+            level(class);
         }
     }
 
@@ -158,6 +202,7 @@ impl Known {
         let mut rates = [0.0; 2];
         let mut latency = 60.0_f64;
         let mut basis = Basis::Assumed;
+        let mut lowest_cost = f64::INFINITY;
         let read_seconds =
             server.load.map_or(0.0, |load| load.load.read_latency.p50_us as f64 / 1e6);
         self.class.clear();
@@ -173,10 +218,14 @@ impl Known {
             let [operation, byte] = device.cost(row.tier);
             rates = [rates[0] + 1.0 / operation, rates[1] + 1.0 / byte];
             latency = latency.min(device.latency(row.tier));
-            if device.is_limited() {
-                basis = basis.max(Basis::Configured);
-            } else if device.is_measured() {
-                basis = Basis::Measured;
+            // The fastest device dominates the sum, so a measured disk beside idle flash proves little.
+            if operation < lowest_cost {
+                lowest_cost = operation;
+                basis = match (device.is_limited(), device.is_measured()) {
+                    (true, _) => Basis::Configured,
+                    (false, true) => Basis::Measured,
+                    (false, false) => Basis::Assumed,
+                };
             }
             self.class.extend([format!("{:?} {:?};", row.tier, device.limits)]);
         }
@@ -192,8 +241,8 @@ impl Known {
         }
         if self.was_saturated {
             basis = Basis::Saturated;
-        } else if self.requests.weight > PRIOR_WEIGHT {
-            basis = Basis::Measured;
+        } else if self.requests.weight > PRIOR_WEIGHT && basis != Basis::Measured {
+            basis = if self.was_loaded { Basis::Measured } else { Basis::Assumed };
         }
         let utilisation = server.load.map(|_| utilisation as f32);
         self.estimate = Estimate { latency, basis, utilisation, is_saturated, ..self.estimate };
@@ -203,12 +252,16 @@ impl Known {
         let count = requests.reads + requests.writes;
         let rates = [requests.reads, requests.writes, requests.bytes];
         let expected = f64::from(requests.utilisation(self.estimate.cost));
+        let is_loaded = utilisation >= LOAD_MIN && (expected >= LOAD_MIN || count >= REQUESTS_MIN);
+        self.loaded_intervals = if is_loaded { self.loaded_intervals.saturating_add(1) } else { 0 };
+        let is_lasting = self.loaded_intervals >= LASTING_INTERVALS;
+        self.was_loaded |= is_lasting;
         if is_saturated && count >= SATURATING_REQUESTS_MIN {
             // Saturation is a direct measurement, and displaces what lighter or better cached loads suggested.
             let decay = if expected < 0.5 { 0.0 } else { 0.7 };
             self.requests.add(rates, 1.0, 2.0, decay);
             self.was_saturated = true;
-        } else if expected >= LOAD_MIN || count >= REQUESTS_MIN && utilisation >= LOAD_MIN {
+        } else if expected >= LOAD_MIN || is_lasting {
             // An interval says more about the capacity the closer it comes to it.
             let weight = expected.max(utilisation).min(1.0).powi(2);
             self.requests.add(rates, utilisation, weight, 1.0 - FORGETTING * weight);

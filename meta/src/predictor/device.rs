@@ -1,8 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Learns what a device's operations cost, from its busy time at any load.
+//! Learns what a device's operations cost, from its busy time.
 //!
 //! While operations do not overlap, the busy time per operation is the service time. Its inverse is the capacity of
 //! a device that serves one operation at a time, which a slow device is taken to be until it shows otherwise.
+//!
+//! The service time of a nearly idle device is mostly noise: a few syncs, and waits for a CPU. It therefore counts
+//! towards the capacity only under a lasting load. Until then, the device has the typical figures of its tier.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +28,17 @@ const READERS: f64 = 4.0;
 const OPERATIONS_MAX: f64 = 50.0;
 /// The weight of the tier's typical figures, in operations.
 const PRIOR_WEIGHT: f64 = 2.0;
-/// The number of operations after which a device counts as measured.
-const MEASURED_WEIGHT: f64 = 20.0;
+/// The number of operations after which the service time is known.
+const TIMED_WEIGHT: f64 = 20.0;
+/// A load reveals a capacity only if it lasts for this many consecutive intervals.
+pub(super) const LASTING_INTERVALS: u32 = 3;
+/// A device with this service time behaves like a hard disk, whose capacity shows at a light load.
+const SERIAL_SECONDS: f64 = 0.003;
+/// The utilisation that reveals the capacity of such a device, and that of a faster one.
+const SERIAL_LOAD_MIN: f64 = 0.08;
+const PARALLEL_LOAD_MIN: f64 = 0.5;
+/// A measurement is dropped once the device is this many times faster, because it was taken during a disturbance.
+const RECOVERY_FACTOR: f64 = 2.0;
 /// Earlier intervals lose this share of their weight per operation.
 const FORGETTING: f64 = 2e-4;
 
@@ -44,6 +56,11 @@ fn typical(tier: Tier) -> ([f64; 2], f64) {
 #[serde(default)]
 pub(super) struct Device {
     service: Fit,
+    /// The service time per operation and per byte under the last load that revealed the capacity.
+    revealed: Option<[f64; 2]>,
+    /// The consecutive intervals with such a load.
+    #[serde(skip)]
+    loaded_intervals: u32,
     /// The parallelism that overlapping operations have shown.
     parallel: f64,
     /// The newest configured limits: operations and bytes per second, and added seconds of latency.
@@ -59,7 +76,11 @@ pub(super) struct Reading {
 
 impl Device {
     pub(super) fn is_measured(&self) -> bool {
-        self.service.weight >= MEASURED_WEIGHT
+        self.revealed.is_some()
+    }
+
+    fn is_timed(&self) -> bool {
+        self.service.weight >= TIMED_WEIGHT
     }
 
     pub(super) fn is_limited(&self) -> bool {
@@ -80,11 +101,17 @@ impl Device {
 
     /// The share of the device's capacity that one operation and one byte per second take.
     pub(super) fn cost(&self, tier: Tier) -> [f64; 2] {
-        let [operation, byte] = self.service_time(tier);
+        self.cost_at(tier, self.revealed)
+    }
+
+    /// The same for a `measured` service time, or else for the typical one.
+    fn cost_at(&self, tier: Tier, measured: Option<[f64; 2]>) -> [f64; 2] {
         let (iops, bytes, added) = self.limits;
-        let assumed = if self.is_measured() { FLASH_SECONDS / operation } else { typical(tier).1 };
+        let ([operation, byte], typical_parallel) = typical(tier);
+        let [operation, byte] = measured.unwrap_or([operation + added, byte]);
+        let assumed = if measured.is_some() { FLASH_SECONDS / operation } else { typical_parallel };
         let assumed = if added > 0.0 { READERS } else { assumed.clamp(1.0, PARALLEL_MAX) };
-        let parallel = assumed.max(self.parallel);
+        let parallel = if measured.is_some() { assumed.max(self.parallel) } else { assumed };
         let share = |limit: Option<f64>| limit.map(|limit| 1.0 / limit.max(1.0));
         // Waits for a rate limit are not the device's own time, so a limit replaces the measurement.
         if self.is_limited() {
@@ -105,6 +132,7 @@ impl Device {
     ) -> Reading {
         self.limits = (load.iops_limit, load.bytes_limit, load.added_latency_us / 1e6);
         if load.iops <= 0.0 || load.utilization <= 0.0 {
+            self.loaded_intervals = 0;
             return self.reading(tier, load, false);
         }
         let latency = load.latency_us / 1e6;
@@ -117,11 +145,26 @@ impl Device {
             let weight = (load.iops * seconds).min(OPERATIONS_MAX);
             let busy = load.utilization / load.iops;
             self.service.add([1.0, size, 0.0], busy, weight, 1.0 - FORGETTING * weight);
-        } else if in_flight >= OVERLAP && slowdown <= UNSLOWED && self.is_measured() {
+        } else if in_flight >= OVERLAP && slowdown <= UNSLOWED && self.is_timed() {
             self.parallel = self.parallel.max(1.5 * in_flight).min(4.0 * PARALLEL_MAX);
         }
-        let is_queueing = slowdown >= QUEUEING && (in_flight >= OVERLAP || self.is_measured());
+        self.measure_capacity(tier, load);
+        let is_queueing = slowdown >= QUEUEING && (in_flight >= OVERLAP || self.is_timed());
         self.reading(tier, load, load.utilization >= BUSY && is_queueing)
+    }
+
+    /// Adopts the present service time if `load` reveals the capacity.
+    fn measure_capacity(&mut self, tier: Tier, load: &DeviceLoad) {
+        let total = |[operation, byte]: [f64; 2]| load.iops * operation + load.bytes * byte;
+        let service = self.service_time(tier);
+        let utilisation = total(self.cost_at(tier, Some(service))).min(load.utilization);
+        let is_serial = total(service) / load.iops >= SERIAL_SECONDS;
+        let is_loaded = utilisation >= if is_serial { SERIAL_LOAD_MIN } else { PARALLEL_LOAD_MIN };
+        self.loaded_intervals = if is_loaded { self.loaded_intervals.saturating_add(1) } else { 0 };
+        if self.loaded_intervals >= LASTING_INTERVALS && self.is_timed() {
+            self.revealed = Some(service);
+        }
+        self.revealed.take_if(|revealed| total(*revealed) > RECOVERY_FACTOR * total(service));
     }
 
     fn reading(&self, tier: Tier, load: &DeviceLoad, is_queueing: bool) -> Reading {

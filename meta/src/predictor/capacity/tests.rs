@@ -1,5 +1,7 @@
 use std::ops::RangeInclusive;
 
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
 use super::*;
 use crate::{telemetry::DeviceLoad, testing::World};
 
@@ -30,29 +32,33 @@ fn limited(rate: f64, iops: f64) -> Second {
     Second { device, ..reads(rate, 0.0, 0.0, 1.0) }
 }
 
-/// The estimates of a server and of its idle twin, after phases of a given number of seconds.
-fn learned(phases: &[(Second, usize)]) -> [Estimate; 2] {
-    let world = World::new(2);
+/// The estimates of identical servers after these seconds.
+fn estimates<const N: usize>(history: impl Iterator<Item = [Second; N]>) -> [Estimate; N] {
+    let world = World::new(N.try_into().unwrap());
     let mut capacities = Capacities::default();
-    for (second, count) in phases {
-        let idle = DeviceLoad { iops_limit: second.device.iops_limit, ..DeviceLoad::default() };
-        let seconds = [second.clone(), Second { device: idle, ..Second::default() }];
+    for seconds in history {
         let loads = seconds.clone().map(|second| ServerLoad {
             devices: vec![DeviceLoad { name: "d".to_owned(), ..second.device }],
             thread_utilization: second.threads,
             ..ServerLoad::default()
         });
-        for _ in 0..*count {
-            let servers = world.state.servers.iter().zip(&loads).zip(&seconds);
-            let servers = servers.map(|(((_, row), load), second)| Observation {
-                row,
-                load: Some(load),
-                requests: Some(second.requests),
-            });
-            capacities.observe(servers, 1.0);
-        }
+        let servers = world.state.servers.iter().zip(&loads).zip(&seconds);
+        let servers = servers.map(|(((_, row), load), second)| Observation {
+            row,
+            load: Some(load),
+            requests: Some(second.requests),
+        });
+        capacities.observe(servers, 1.0);
     }
-    [1, 2].map(|id| capacities.estimate(ServerId(id)))
+    std::array::from_fn(|index| capacities.estimate(ServerId(index as u64 + 1)))
+}
+
+/// The estimates of a server and of its idle twin, after phases of a given number of seconds.
+fn learned(phases: &[(Second, usize)]) -> [Estimate; 2] {
+    estimates(phases.iter().flat_map(|(second, count)| {
+        let idle = DeviceLoad { iops_limit: second.device.iops_limit, ..DeviceLoad::default() };
+        std::iter::repeat_n([second.clone(), Second { device: idle, ..Second::default() }], *count)
+    }))
 }
 
 #[track_caller]
@@ -131,4 +137,45 @@ fn cpu_time_limits_a_fast_device_before_it_saturates() {
     let [server, _] =
         learned(&[(Second { threads: 0.4, ..reads(4_000.0, 4_096.0, 0.000_1, 1.0) }, 20)]);
     assert_capacity(server, 4_096.0, 9_000.0..=12_000.0);
+}
+
+#[test]
+fn nearly_idle_twins_share_one_assumed_capacity_despite_noise_and_stalls() {
+    for seed in 0..20 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let history = (0..200).map(|second| {
+            [0.001_1, 0.000_8, 0.000_13, 0.000_08].map(|latency| {
+                if second % 50 == 49 && random.random_bool(0.5) {
+                    return Second { threads: 0.6, ..reads(250.0, 4_096.0, 0.003, 1.0) };
+                }
+                let latency = latency * random.random_range(0.5..2.0);
+                reads(random.random_range(1.0..100.0), 4_096.0, latency, 1.0)
+            })
+        });
+        let found = estimates(history);
+        for estimate in found {
+            assert_eq!(estimate.basis, Basis::Assumed, "seed {seed}");
+            assert_eq!(estimate.cost, found[0].cost, "seed {seed}");
+            assert_eq!(estimate.latency.to_bits(), found[0].latency.to_bits(), "seed {seed}");
+            assert_capacity(estimate, 4_096.0, 2e4..=2e5);
+        }
+    }
+}
+
+#[test]
+fn loaded_twins_differ_only_by_more_than_noise() {
+    let second = [0.009_5, 0.01, 0.010_5, 0.04].map(|latency| reads(15.0, 4_096.0, latency, 1.0));
+    let [first, second, third, slow] = estimates(std::iter::repeat_n(second, 60));
+    assert_eq!(first.basis, Basis::Measured);
+    assert_eq!([first.cost, second.cost], [third.cost; 2]);
+    assert_capacity(first, 4_096.0, 85.0..=120.0);
+    assert_capacity(slow, 4_096.0, 20.0..=30.0);
+}
+
+#[test]
+fn a_measurement_from_a_disturbance_is_dropped() {
+    let disturbed = (reads(10.0, 4_096.0, 0.015, 1.0), 10);
+    let [server, _] = learned(&[disturbed, (reads(10.0, 4_096.0, 0.000_1, 1.0), 30)]);
+    assert_eq!(server.basis, Basis::Assumed);
+    assert_capacity(server, 4_096.0, 2e4..=2e5);
 }
