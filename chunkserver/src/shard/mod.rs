@@ -226,8 +226,10 @@ pub struct ShardCounters {
     pub scrubbed_bytes: std::sync::atomic::AtomicU64,
     /// Completed scrub passes over all chunks.
     pub scrub_rounds: std::sync::atomic::AtomicU64,
-    /// Chunk bytes sent to learners.
+    /// The full size of the chunks copied to learners.
     pub copied_bytes: std::sync::atomic::AtomicU64,
+    /// Bytes sent to learners, after compression and deduplication.
+    pub rebuild_sent_bytes: std::sync::atomic::AtomicU64,
     /// Current rebuild rate limit, in bytes per second.
     pub rebuild_rate: std::sync::atomic::AtomicU64,
     /// Cumulative busy time of the shard's thread, in microseconds.

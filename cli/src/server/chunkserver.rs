@@ -310,8 +310,10 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     super::tier_metrics::add(&mut out, &metrics.tiering());
     let help = "Time that shard threads spent working.";
     out.counter("tidewater_shard_busy_seconds_total", help).set(sum(|s| &s.busy_us) / 1e6);
-    let help = "Chunk bytes sent to replicas that are catching up.";
+    let help = "Full size of the chunks copied to replicas that are catching up.";
     out.counter("tidewater_rebuild_bytes_total", help).set(sum(|s| &s.copied_bytes));
+    let help = "Bytes sent to replicas that are catching up, after compression and deduplication.";
+    out.counter("tidewater_rebuild_sent_bytes_total", help).set(sum(|s| &s.rebuild_sent_bytes));
     let help = "Current rebuild rate limit, summed over shards.";
     out.gauge("tidewater_rebuild_rate_bytes_per_second", help).set(sum(|s| &s.rebuild_rate));
     let help = "Stored bytes verified by the scrub.";

@@ -125,4 +125,8 @@ fn a_transfer_keeps_to_the_rebuild_rate() {
     let least = (Duration::from_secs(COPIED - 1) / COPIED_PER_SECOND as u32).saturating_sub(BURST);
     println!("{COPIED} chunks took {took:?}, at least {least:?}");
     assert!(took >= least, "{COPIED} chunks took {took:?}, less than {least:?}");
+
+    // Each chunk repeats one byte, so little of it crosses the network.
+    let sent = metric(&cluster, from, "tidewater_rebuild_sent_bytes_total") as u64;
+    assert!((1..COPIED * CHUNK_BYTES / 2).contains(&sent), "{sent} bytes sent");
 }

@@ -11,7 +11,11 @@ mod hub;
 mod receiver;
 mod sender;
 
-use std::{collections::VecDeque, io, sync::Arc};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use tidewater_proto::{
     entry::Payload,
@@ -209,5 +213,6 @@ impl Shard {
         while self.with_streams(Streams::advance) {
             self.drain();
         }
+        self.local.counters.rebuild_sent_bytes.store(self.streams.sender.sent_bytes(), Relaxed);
     }
 }

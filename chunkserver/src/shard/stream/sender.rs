@@ -84,16 +84,21 @@ struct Queue {
     messages: VecDeque<(Wire, Option<u64>)>,
 }
 
-/// Traffic by learner. The flag marks totals that were reported, which a later transfer starts afresh.
+/// The traffic to learners.
 #[derive(Default)]
-struct Totals(BTreeMap<ReplicaId, (rpc::StreamTotals, bool)>);
+struct Totals {
+    /// The flag marks totals that were reported, which a later transfer starts afresh.
+    learners: BTreeMap<ReplicaId, (rpc::StreamTotals, bool)>,
+    /// The sum over all learners since the shard started.
+    sent_bytes: u64,
+}
 
 impl Totals {
     fn of(&mut self, learner: ReplicaId) -> &mut rpc::StreamTotals {
-        if self.0.len() >= TOTALS_MAX && !self.0.contains_key(&learner) {
-            self.0.pop_first();
+        if self.learners.len() >= TOTALS_MAX && !self.learners.contains_key(&learner) {
+            self.learners.pop_first();
         }
-        let (totals, reported) = self.0.entry(learner).or_default();
+        let (totals, reported) = self.learners.entry(learner).or_default();
         if std::mem::take(reported) {
             *totals = rpc::StreamTotals::default();
         }
@@ -103,7 +108,12 @@ impl Totals {
     fn send(&mut self, outlet: &dyn Outlet, learner: ReplicaId, frame: &Frame) {
         let before = outlet.queued_bytes();
         outlet.send(frame);
-        self.of(learner).sent_bytes += outlet.queued_bytes().saturating_sub(before) as u64;
+        self.count(learner, outlet.queued_bytes().saturating_sub(before));
+    }
+
+    fn count(&mut self, learner: ReplicaId, bytes: usize) {
+        self.of(learner).sent_bytes += bytes as u64;
+        self.sent_bytes += bytes as u64;
     }
 
     fn send_body(&mut self, image: &Image, body: rpc::StreamBody) {
@@ -125,6 +135,10 @@ impl Sender {
         Self { last_id: run.0.rotate_left(32), ..Self::default() }
     }
 
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.totals.sent_bytes
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.queues.is_empty()
     }
@@ -140,7 +154,7 @@ impl Sender {
     pub(in crate::shard) fn report(&mut self, replicas: &[u64]) -> rpc::StreamTotals {
         let mut sum = rpc::StreamTotals::default();
         for &replica in replicas {
-            let Some((totals, reported)) = self.totals.0.get_mut(&ReplicaId(replica)) else {
+            let Some((totals, reported)) = self.totals.learners.get_mut(&ReplicaId(replica)) else {
                 continue;
             };
             *reported = true;
@@ -163,7 +177,7 @@ impl Sender {
             _ => return,
         };
         let bytes = HEADER_BYTES + payload.map_or(0, |p| p.data.len() + p.sums.len());
-        self.totals.of(wire.to).sent_bytes += bytes as u64;
+        self.totals.count(wire.to, bytes);
     }
 
     /// Drops the held messages of a transfer that was superseded or has lost its connection.
