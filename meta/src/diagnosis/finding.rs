@@ -692,6 +692,13 @@ findings! {
         source: LeaderTask,
         remedy: "Mount the volume again, or restart its gateway and client. Then check the latest data.",
     }
+    /// A client and the chunkservers on its host name different zones or regions.
+    ZoneLabelsDiffer = "ZONE_LABELS_DIFFER" {
+        severity: Warning,
+        subject: Cluster,
+        source: Check(|state, _| checks::hosts::differing_zones(state)),
+        remedy: "Give both the same labels. In the chart, replace typed zones with `cluster.chunkserver.topologyFromNodes`.",
+    }
 }
 
 #[cfg(test)]

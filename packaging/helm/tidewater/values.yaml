@@ -87,6 +87,9 @@ cluster:
     # Settings by node name, such as {node1: {memory: 8GiB, zone: a}}. `memory`, `shards`, `devices` and `config`
     # replace the values above. `region`, `zone` and `rack` are the node's failure domains.
     nodes: {}
+    # Takes a missing `region` or `zone` from the node's topology.kubernetes.io label, at each installation and upgrade.
+    # Replicas then move until they are spread over the zones.
+    topologyFromNodes: false
     resources:
       requests: {cpu: 500m, memory: 2560Mi}
 

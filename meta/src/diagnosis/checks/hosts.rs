@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     diagnosis::Problem,
-    state::{State, domains::zone, hosts::Purpose},
+    state::{State, domains::zone, hosts::Purpose, rows::Topology},
 };
 
 /// The most hosts that one message names.
@@ -49,6 +49,34 @@ pub(crate) fn missing_racks(state: &State) -> Vec<Problem> {
         Some(("cluster".to_owned(), message))
     });
     problems.collect()
+}
+
+/// The planner compares the labels of clients with those of servers, so both must use the same names.
+pub(crate) fn differing_zones(state: &State) -> Vec<Problem> {
+    let mut servers = BTreeMap::<&str, Vec<&Topology>>::new();
+    for at in state.servers.values().map(|row| &row.topology).filter(|at| !at.host.is_empty()) {
+        servers.entry(&at.host).or_default().push(at);
+    }
+    let mut problems = BTreeMap::new();
+    for holder in state.attachments.values().map(|row| &row.holder) {
+        let client = &holder.topology;
+        let host = if client.host.is_empty() { &holder.host } else { &client.host };
+        let Some(local) = servers.get(host.as_str()) else { continue };
+        if local.iter().all(|server| difference(client, server).is_some()) {
+            problems.extend(difference(client, local[0]).map(|text| (host, text)));
+        }
+    }
+    let problem = |(host, text)| ("cluster".to_owned(), format!("on host {host:?}, {text}"));
+    problems.into_iter().map(problem).collect()
+}
+
+/// Describes the first label that both have, with different values.
+fn difference(client: &Topology, server: &Topology) -> Option<String> {
+    let labels = [("region", &client.region, &server.region), ("zone", &client.zone, &server.zone)];
+    let (label, client, server) = labels
+        .into_iter()
+        .find(|(_, client, server)| !client.is_empty() && !server.is_empty() && client != server)?;
+    Some(format!("a client is in {label} {client:?}, but the chunkserver is in {label} {server:?}"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 {{- if not .Values.existingCluster.endpoints }}
 {{- $this := list . "chunkserver" }}
-{{- $server := .Values.cluster.chunkserver }}
+{{- $server := deepCopy .Values.cluster.chunkserver }}
+{{- if $server.topologyFromNodes }}
+  {{- $_ := include "tidewater.nodeTopologies" . | fromJson | merge $server.nodes }}
+{{- end }}
 {{- /* The settings by the name of their files, and the host directories of all nodes' devices. */}}
 {{- $files := dict "chunkserver" $server }}
 {{- range $node, $own := $server.nodes }}

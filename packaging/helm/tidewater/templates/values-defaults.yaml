@@ -10,7 +10,7 @@ cluster:
   podAnnotations: {}
   confirmChange: ""
   backup: {schedule: "43 * * * *", beforeUpgrade: true, keep: 48, claim: ""}
-  chunkserver: {nodes: {}}
+  chunkserver: {nodes: {}, topologyFromNodes: false}
 backupSchedule:
   repository: ""
   claim: ""
