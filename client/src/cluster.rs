@@ -27,7 +27,7 @@ mod predict;
 mod quota;
 mod revocations;
 mod rollback;
-mod round_trips;
+pub(crate) mod round_trips;
 mod sizes;
 pub(crate) mod snapshot;
 mod space;

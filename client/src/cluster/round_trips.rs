@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKES: usize = 3;
 
 /// Measures and reports until dropped.
-pub(super) async fn run(endpoints: Vec<String>, host: String) {
+pub(crate) async fn run(endpoints: Vec<String>, host: String) {
     sleep(FIRST_DELAY).await;
     let Ok(cluster) = Cluster::builder().endpoints(endpoints).timeout(CONNECT_TIMEOUT).build()
     else {

@@ -54,7 +54,7 @@ use tokio::{
     task::LocalSet,
     time::{sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 pub use config::{ExportConfig, GatewayConfig, ReconnectOnResize, TakeOver};
 pub use error::GatewayError;
@@ -72,6 +72,7 @@ use self::{
     listeners::UnixPermissions,
     state::StateStore,
 };
+use crate::{cluster::round_trips, open::hostname};
 
 /// Additional time for detaching the volumes after graceful shutdown times out.
 const DETACH_MAX: Duration = Duration::from_secs(5);
@@ -324,6 +325,9 @@ impl Gateway {
             }
         }
         ready(&listeners);
+        // A gateway without exports measures too, so that its distances are known before a guest migrates to it.
+        let measuring = round_trips::run(config.endpoints.clone(), hostname());
+        let _measuring = AbortOnDropHandle::new(tokio::task::spawn_local(Box::pin(measuring)));
         let serving = async {
             let stopping = async {
                 shutdown.await;
