@@ -69,6 +69,7 @@ interface Decision {
   id: number;
   volume: string;
   state: string;
+  progress: string;
   reason: string;
   createdMs: number;
   peakMs: number;
@@ -94,6 +95,7 @@ interface Measured {
 interface Explanation extends Decision {
   affinity: Record<string, number>;
   roomFor: string | null;
+  assumed: string[] | null;
   model: string;
   currentLoad: number;
   sloP99Seconds: number | null;
@@ -226,7 +228,16 @@ interface Share {
   fragments: number;
 }
 
+interface Locality {
+  host: string;
+  localReadRatio: number | null;
+  state: string;
+  reason: string;
+  earliestMoveMs: number | null;
+}
+
 interface VolumeDetail {
+  locality?: Locality | null;
   volume: Volume;
   row: VolumeRow;
   groups: Group[];

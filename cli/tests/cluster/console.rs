@@ -333,10 +333,12 @@ pub(crate) fn check_planner_pages(shell: &mut Shell, decision: u64) {
     browser.screenshot("forecast");
     browser.follow("Decisions");
     browser.follow(&format!("#{decision}"));
-    session.await_panel("Why", &["shop", "predicted"]);
+    session.await_panel("Why", &["shop", "predicted", "Assumed inputs"]);
     browser.await_true("/→ <?[\\d.]+ m?s/.test(document.querySelector('.tiles').innerText)");
     browser.await_true("document.querySelectorAll('canvas').length >= 3");
     browser.screenshot("decision");
+    browser.follow("shop");
+    session.await_panel("Locality", &["Local reads"]);
 }
 
 /// Checks that the list of volumes, and the page of `volume`, show `lag`.

@@ -116,7 +116,7 @@ fn steady(mut value: Value) -> Value {
             for (name, field) in fields {
                 *field = match field.take() {
                     Value::Null if name == "paid" => true.into(),
-                    _ if name == "waitingFor" => vec!["anything"].into(),
+                    _ if name == "waitingFor" || name == "assumed" => vec!["anything"].into(),
                     Value::Null if NULLABLE.contains(&name.as_str()) => 0.into(),
                     other => steady(other),
                 };

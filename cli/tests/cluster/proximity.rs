@@ -4,7 +4,7 @@ use std::{process::Command, thread, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use tidewater_client::{
     BlockDeviceExt as _, Handover, Open, Volume,
     agent::{Agent, AgentConfig},
@@ -149,7 +149,61 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
         prints(cluster, &explain, |decision| decision["realisedGainSeconds"].as_f64() > Some(0.0))
     });
     let text = table(&cluster, &explain);
-    assert!(text.contains("round trip from host h2") && text.contains("-> 0.05 ms"), "{text}");
+    assert!(
+        text.contains("round trip from host h2") && text.contains("-> 0.05 ms (assumed)"),
+        "{text}"
+    );
+    prints(&cluster, &explain, |shown| shown["state"] == "started" && shown["progress"] == "done")
+        .unwrap();
+}
+
+#[test]
+fn volume_show_explains_distant_data_and_an_operator_moves_it_now() {
+    let mut cluster = start(4);
+    run(&cluster, "predict set --mode shadow --budget 1MiB").expect_code(0);
+    let volume =
+        cluster.create_volume("shop", SEGMENTS * SEGMENT, 3, rpc::Durability::Sync).unwrap().id;
+    let follow = "predict follow shop --now";
+    assert!(run(&cluster, follow).stderr.contains("no single host reads"));
+    run(&cluster, "predict follow missing --now").expect_code(3);
+    let disk = open(&cluster, "shop", "h4");
+    for segment in 0..SEGMENTS {
+        disk.write_at(segment * SEGMENT, vec![segment as u8 + 1; 4096]).unwrap();
+    }
+    read_until(&mut cluster, &disk, "distant reads", |cluster| {
+        prints(cluster, "volume show shop", |shop| {
+            shop["locality"]["localReadRatio"].as_f64().is_some_and(|ratio| ratio < 0.9)
+        })
+    });
+    let text = table(&cluster, "volume show shop");
+    assert!(text.contains("shadow mode") && text.contains(follow), "{text}");
+
+    // A busy machine can make the server look overloaded, or fail the probation.
+    read_until(&mut cluster, &disk, "all segments to move", |cluster| {
+        prints(cluster, follow, |moved| {
+            if !moved["migration"].is_null() {
+                pin("predict", "predict follow now", moved);
+            }
+            moved["segments"] == 0
+        })
+    });
+    leads_all(&cluster, volume, 3).unwrap();
+    read_until(&mut cluster, &disk, "local reads without a pin", |cluster| {
+        prints(cluster, "volume show shop", |shop| {
+            shop["locality"]["localReadRatio"] == 1.0 && shop["pin"].is_null()
+        })
+    });
+}
+
+#[test]
+fn a_gateway_measures_its_round_trips() {
+    let mut cluster = start(1);
+    cluster.create_volume("shop", SEGMENT, 1, rpc::Durability::Sync).unwrap();
+    cluster.add_gateway(&[ExportSpec::exclusive("shop")]).unwrap();
+    let measured = cluster.await_condition("a round trip", LIMIT, |cluster| {
+        prints(cluster, "top round-trips", |top| top["items"][0]["seconds"].is_number())
+    });
+    measured.unwrap();
 }
 
 /// Runs the active instance of the program `db` on h1, which keeps reading, and a standby on h4.

@@ -10,6 +10,10 @@ super::service_calls! {
     retrain_models(RetrainModelsRequest) -> PredictStatus;
     /// Lets a volume follow its program, or opts it out.
     set_following(SetFollowingRequest) -> Empty;
+    /// Returns how near a volume's data is to the host that reads it.
+    get_locality(GetVolumeRequest) -> Locality;
+    /// Starts a migration towards the host that reads a volume, unless the data is there.
+    follow_now(FollowNowRequest) -> FollowNowReply;
     /// Lists the affinity scores of volumes and programs, highest first.
     list_scores(Empty) -> ListScoresReply;
     /// Returns a volume's load history and forecast band.

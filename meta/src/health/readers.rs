@@ -35,12 +35,18 @@ pub(crate) struct Location {
     distances: BTreeMap<ServerId, u32>,
     /// The shortest and the longest of these round-trip times.
     range: [u32; 2],
+    /// The servers whose round-trip time is a measurement. Labels imply the others.
+    measured: BTreeSet<ServerId>,
 }
 
 impl Location {
     /// A server that has just registered counts as the farthest.
     pub(crate) fn distance(&self, server: ServerId) -> u32 {
         self.distances.get(&server).copied().unwrap_or(self.range[1])
+    }
+
+    pub(crate) fn is_measured(&self, server: ServerId) -> bool {
+        self.measured.contains(&server)
     }
 
     /// Whether some servers are nearer than others.
@@ -295,7 +301,9 @@ impl<'a> Locator<'a> {
             let distances: BTreeMap<_, _> = distances.collect();
             let range = [distances.values().min(), distances.values().max()]
                 .map(|d| d.copied().unwrap_or(0));
-            Arc::new(Location { host: host.clone(), distances, range })
+            let measured = distances.keys().copied().filter(|id| micros(id) == Some(distances[id]));
+            let measured = measured.collect();
+            Arc::new(Location { host: host.clone(), distances, range, measured })
         };
         Arc::clone(self.located.entry(host).or_insert_with_key(locate))
     }

@@ -14,6 +14,7 @@ use tidewater_proto::{
 };
 
 use super::{
+    assumed::Assumed,
     follow::Proximity,
     gauges::Gauges,
     input::{Input, Sources},
@@ -24,7 +25,7 @@ use crate::{
     state::{
         State,
         apply::predict::{ACTOR, PENDING_MAX},
-        migration::{Phase, Reason, Spec, placement_of},
+        migration::{MigrationRow, Phase, Reason, Spec, placement_of},
         predict::{DecisionRow, Op, Recommendation, SegmentMove, is_same_set},
     },
 };
@@ -47,6 +48,7 @@ pub(crate) struct Evidence {
     pub(crate) before: Option<Measured>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) proximity: Option<Proximity>,
+    pub(crate) assumed: Option<Assumed>,
 }
 
 impl Evidence {
@@ -64,15 +66,20 @@ impl Evidence {
     }
 }
 
+/// The migrations that have copied data, newest first.
+pub(super) fn finished_copies(state: &State) -> impl Iterator<Item = &MigrationRow> {
+    let ended = state.migrations.history.iter().rev().map(|(_, row)| row);
+    ended.filter(|row| row.phase == Phase::Done && row.bytes > 0)
+}
+
 /// The copy rate in bytes per second and the fixed seconds of a migration, from those that finished recently.
 pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
-    let finished = state.migrations.history.iter().rev().map(|(_, row)| row);
     // The default rate weighs as much as one second of copying.
     let mut bytes = defaults::COPY_BYTES_PER_SECOND;
     let mut seconds = 1.0;
     let mut overhead = PRIOR_OVERHEAD_SECONDS;
     let mut count = 1.0;
-    for row in finished.filter(|row| row.phase == Phase::Done && row.bytes > 0).take(MEASURED_MAX) {
+    for row in finished_copies(state).take(MEASURED_MAX) {
         let between = |from, to| {
             let from = row.entered_ms(from);
             let to = row.entered_ms(to);
@@ -187,8 +194,15 @@ impl Occasion<'_> {
         } else {
             self.gauges.in_period(&recommendation)
         };
-        let evidence =
-            Evidence { time_ms: self.time_ms, model, explanation, before: Some(before), proximity };
+        let assumed = Some(Assumed::of(self, &recommendation, &explanation));
+        let evidence = Evidence {
+            time_ms: self.time_ms,
+            model,
+            explanation,
+            before: Some(before),
+            proximity,
+            assumed,
+        };
         recommendation.evidence = serde_json::to_string(&evidence).unwrap_or_default();
         recommendation
     }

@@ -12,7 +12,7 @@ use tidewater_predict::{
     balancer::{self, Arrival, Freedom, Policy, Proposal, SUSTAIN, Timeline, is_nearer},
     planner::Hold,
 };
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
     decide::{self, Occasion},
@@ -145,8 +145,7 @@ fn openness(state: &State, wall_ms: u64) -> impl Fn(VolumeId) -> bool {
     }
 }
 
-/// Whether the program has stayed in place for long enough to justify a copy for the host `at`. The required time
-/// grows with each host for which the volume was copied, so copying ends for a program that keeps moving.
+/// Whether the program has stayed in place for long enough to justify a copy for the host `at`.
 fn is_settled(
     state: &State,
     volume: VolumeId,
@@ -154,11 +153,15 @@ fn is_settled(
     (arrival, at): (Arrival, &Arc<Location>),
     wall_ms: u64,
 ) -> bool {
-    let relocations = state.standing(volume).relocations(&at.host, wall_ms).min(RELOCATIONS_MAX);
-    let required_ms =
-        SUSTAIN as u64 * state.predict_settings().interval_ms * STAY_FACTOR.pow(relocations);
+    let relocations = state.standing(volume).relocations(&at.host, wall_ms);
     arrival == Arrival::Announced && relocations == 0
-        || elapsed_ms(reader.since_ms, wall_ms) >= required_ms
+        || elapsed_ms(reader.since_ms, wall_ms) >= required_stay_ms(state, relocations)
+}
+
+/// The stay grows with each host for which the volume was copied, so copying ends for a program that keeps moving.
+pub(super) fn required_stay_ms(state: &State, relocations: u32) -> u64 {
+    let factor = STAY_FACTOR.pow(relocations.min(RELOCATIONS_MAX));
+    SUSTAIN as u64 * state.predict_settings().interval_ms * factor
 }
 
 /// By volume: the pairs of segment and server that must stay apart, because a decision against overload or an
@@ -189,6 +192,9 @@ fn relieved(
     }
     relieved
 }
+
+/// The new servers by segment index, each with the primary first.
+pub(crate) type Targets = BTreeMap<u32, Vec<ServerId>>;
 
 /// The load measurements that are available to the fast loop.
 pub(super) struct Present<'a> {
@@ -226,11 +232,7 @@ impl Present<'_> {
         };
         // Steady loads fit both timelines, which differ only in the time over which a move must pay.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
-        let active = self.frames.iter().flat_map(|frame| frame.volumes.keys());
-        let ids: BTreeSet<_> = active.chain(self.forecast.volumes.keys()).copied().collect();
-        let input = Input::build(sources, &self.gauges.servers, ids.into_iter().collect(), |id| {
-            Some(self.activity(id, &brief))
-        });
+        let input = self.input(sources, &brief, None);
         let handovers = Policy { migrations: 0, ..policy };
         let mut found = plan(sources, &input, (&brief, &handovers), &[], |a| a == Arrival::Holder);
         let earlier: Vec<_> =
@@ -241,6 +243,52 @@ impl Present<'_> {
             Occasion { sources, input: &input, gauges: self.gauges, time_ms: sources.wall_ms };
         let command = |(proposal, proximity)| occasion.command(proposal, None, Some(proximity));
         found.proposals.into_iter().filter_map(command).collect()
+    }
+
+    /// Plans an operator's request to bring a volume near to `reader`. Like any operator's migration, it is exempt
+    /// from the planner's cooldown and budget.
+    pub(super) fn requested(
+        &self,
+        sources: &Sources<'_>,
+        id: VolumeId,
+        reader: &Reader,
+    ) -> Result<Targets, Hold> {
+        let usual = decide::policy(&sources.live.read().state, sources.wall_ms);
+        let policy = Policy {
+            budget_bytes: u64::MAX,
+            migrations: 1,
+            handovers: HANDOVERS_BURST as usize,
+            ..usual
+        };
+        // The moves need not pay within some time, so the length of a step does not matter.
+        let timeline = Timeline::reactive(1.0);
+        let mut input = self.input(sources, &timeline, Some(id));
+        let volume = input.volumes.binary_search(&id).map_err(|_| Hold::NoDestination)?;
+        input.cluster.volumes[volume].freedom = Freedom::Free;
+        let reader = balancer::Reader {
+            volume,
+            arrival: Arrival::Holder,
+            distances: input.distances(&reader.location),
+            other: reader.next.as_ref().map(|(_, at)| input.distances(at)),
+            is_settled: true,
+            relieved: BTreeSet::new(),
+        };
+        let moves = balancer::follow_now(&input.cluster, &timeline, &policy, &reader)?;
+        let targets = moves.iter().map(|planned| {
+            let servers = planned.target.iter().map(|&server| input.servers[server as usize]);
+            (input.cluster.volumes[volume].segments[planned.segment].index, servers.collect())
+        });
+        Ok(targets.collect())
+    }
+
+    /// The planner's view of the volumes with present or forecast load, and of an `extra` one.
+    fn input(&self, sources: &Sources<'_>, timeline: &Timeline, extra: Option<VolumeId>) -> Input {
+        let active = self.frames.iter().flat_map(|frame| frame.volumes.keys());
+        let ids: BTreeSet<_> =
+            active.chain(self.forecast.volumes.keys()).copied().chain(extra).collect();
+        Input::build(sources, &self.gauges.servers, ids.into_iter().collect(), |id| {
+            Some(self.activity(id, timeline))
+        })
     }
 
     /// Whether a segment that is being read has a nearer member, or no local one for an announced host.

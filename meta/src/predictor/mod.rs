@@ -23,8 +23,11 @@
 //! | `curves` | each server's forecast over time, for the console |
 //! | `round` | one step of the planning loop |
 //! | `follow` | moves towards the host that reads a volume |
+//! | `locality` | why a volume has not followed that host, and when it can |
+//! | `assumed` | the inputs of a decision that were not measured |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
+mod assumed;
 pub(crate) mod capacity;
 mod curves;
 pub(crate) mod decide;
@@ -37,6 +40,7 @@ pub(crate) mod inline;
 pub(crate) mod input;
 pub(crate) mod isolation;
 pub(crate) mod ledger;
+pub(crate) mod locality;
 mod memory;
 pub(crate) mod models;
 pub(crate) mod monitor;

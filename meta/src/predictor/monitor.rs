@@ -7,12 +7,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use tidewater_predict::{
     affinity::Affinity,
     balancer::{self, Outlook, Policy, Timeline},
+    planner::Hold,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
     decide::{self, Occasion},
-    follow::Present,
+    follow::{Present, Targets},
     gauges::{Gauge, Gauges},
     input::{Activity, Input, Sources},
     ledger::Ledger,
@@ -21,7 +22,7 @@ use super::{
     usage::{self, segments_of},
 };
 use crate::{
-    health::load_map::LoadMap,
+    health::{load_map::LoadMap, readers::Reader},
     state::predict::{Mode, Op},
     telemetry::Frame,
 };
@@ -80,6 +81,19 @@ impl Monitor {
     ) -> Vec<Op> {
         Present { frames, forecast: &self.forecast, gauges: &self.gauges, affinity }
             .commands(sources, since_ms)
+    }
+
+    /// See [`Present::requested`].
+    pub(crate) fn follow_now(
+        &self,
+        sources: &Sources<'_>,
+        frame: &Frame,
+        volume: VolumeId,
+        reader: &Reader,
+    ) -> Result<Targets, Hold> {
+        let affinity = &|_| Affinity::default();
+        Present { frames: &[frame], forecast: &self.forecast, gauges: &self.gauges, affinity }
+            .requested(sources, volume, reader)
     }
 
     fn relieve(

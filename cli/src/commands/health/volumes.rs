@@ -11,6 +11,7 @@ use crate::{
     commands::{
         Context,
         backup::tracking::StatusView,
+        predict::LocalityView,
         volume::{self, VolumeView},
     },
     failure::Failure,
@@ -35,6 +36,8 @@ struct View<'a> {
     snapshot_names: Option<&'a [String]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     findings: Option<Vec<FindingRow>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<LocalityView>,
 }
 
 impl<'a> View<'a> {
@@ -48,6 +51,7 @@ impl<'a> View<'a> {
             standby: health.and_then(|health| health.standby.as_ref()).map(StandbyStatus::from),
             snapshot_names: None,
             findings: None,
+            locality: None,
         }
     }
 }
@@ -127,6 +131,7 @@ pub(in crate::commands) async fn show(
     let view = View {
         snapshot_names: health.map(|health| health.snapshot_names.as_slice()),
         findings,
+        locality: LocalityView::fetch(context, &volume.name()).await,
         ..View::new(volume, health)
     };
     output.one(&view)?;
@@ -135,6 +140,9 @@ pub(in crate::commands) async fn show(
     }
     if let Some(standby) = view.standby.as_ref().filter(|_| output.format == Format::Table) {
         line(&format!("\n{standby}"))?;
+    }
+    if let Some(locality) = view.locality.as_ref().filter(|_| output.format == Format::Table) {
+        line(&format!("\n{locality}"))?;
     }
     output.section(&view.findings.unwrap_or_default())
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{cell, percent};
+use super::{cell, mark, percent};
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
@@ -54,6 +54,8 @@ pub(super) struct View {
     id: u64,
     volume: String,
     state: String,
+    /// Like `state`, which stays `started`, but with the result once the move has ended.
+    progress: String,
     reason: String,
     created: String,
     created_ms: u64,
@@ -87,7 +89,7 @@ struct ProximityView {
 
 impl View {
     /// Describes the change of distance, if that is the reason for the decision.
-    pub(super) fn approach(&self) -> Option<String> {
+    pub(super) fn approach(&self, assumed: &rpc::AssumedInputs) -> Option<String> {
         let ProximityView { host, arrival, before_seconds, after_seconds } =
             self.proximity.as_ref()?;
         let role = match arrival.as_str() {
@@ -97,8 +99,10 @@ impl View {
         };
         let [before, after] = [before_seconds, after_seconds].map(|seconds| seconds * 1e3);
         Some(format!(
-            "round trip from host {}, {role}: {before:.2} ms -> {after:.2} ms",
-            cell(Some(host))
+            "round trip from host {}, {role}: {before:.2} ms{} -> {after:.2} ms{}",
+            cell(Some(host)),
+            mark(assumed.round_trip_before),
+            mark(assumed.round_trip_after)
         ))
     }
 }
@@ -129,10 +133,21 @@ fn milliseconds(seconds: f64) -> String {
     format!("{:.digits$}ms", seconds * 1e3)
 }
 
+fn progress(decision: &rpc::Decision) -> &str {
+    match (decision.state.as_str(), decision.migration) {
+        ("started", None) => "done",
+        // The migration has left the history.
+        ("started", Some(_)) if decision.migration_state.is_empty() => "ended",
+        ("started", Some(_)) if decision.migration_ended_ms.is_some() => &decision.migration_state,
+        (state, _) => state,
+    }
+}
+
 impl From<rpc::Decision> for View {
     fn from(d: rpc::Decision) -> Self {
         Self {
             id: d.id,
+            progress: progress(&d).to_owned(),
             volume: d.volume,
             state: d.state,
             reason: d.reason,
@@ -170,7 +185,7 @@ item! {
     let state = self.migration_state.as_deref().unwrap_or("ended");
     "ID" => self.id,
     "VOLUME" => self.volume,
-    "STATE" => self.state,
+    "STATE" => self.progress,
     "REASON" => self.reason,
     "FROM" => servers(&self.sources),
     "TO" => servers(&self.targets),
@@ -193,6 +208,26 @@ item! {
 mod tests {
     use super::*;
     use crate::output::{Format, Item as _, Output};
+
+    #[test]
+    fn a_decision_is_started_only_while_its_migration_runs() {
+        for (state, migration, phase, migration_ended_ms, expected) in [
+            ("started", None, "", None, "done"),
+            ("started", Some(1), "copying", None, "started"),
+            ("started", Some(1), "rolled-back", Some(5), "rolled-back"),
+            ("started", Some(1), "", None, "ended"),
+            ("vetoed", Some(1), "rolled-back", Some(5), "vetoed"),
+        ] {
+            let decision = rpc::Decision {
+                state: state.to_owned(),
+                migration,
+                migration_state: phase.to_owned(),
+                migration_ended_ms,
+                ..Default::default()
+            };
+            assert_eq!(progress(&decision), expected);
+        }
+    }
 
     #[test]
     fn row_shows_measurements_before_and_after() {

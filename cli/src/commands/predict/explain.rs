@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::{rpc, units::counted};
 
-use super::{AffinityView, BandView, cell, decision, percent, span, top_rows};
+use super::{AffinityView, BandView, cell, decision, mark, percent, span, top_rows};
 use crate::{
     commands::Context,
     failure::Failure,
@@ -23,9 +23,12 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     let mut found = context.cluster.get_decision(decision::request(id)).await?;
     let explanation = found.explanation.take().unwrap_or_default();
     let peak_ms = found.peak_ms;
+    let assumed = explanation.assumed.clone().unwrap_or_default();
+    let is_source_assumed = found.sources.iter().any(|id| assumed.capacities.contains(id));
     let step = |point: &rpc::ForecastPoint| StepView { band: point.into(), actual: point.actual };
     let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
-        DestinationView { server, utilization: utilisation, verdict, description }
+        let is_assumed = assumed.capacities.iter().any(|id| server == format!("s{id}"));
+        DestinationView { server, utilization: utilisation, verdict, description, is_assumed }
     };
     let moves = std::mem::take(&mut found.moves).into_iter();
     let moves =
@@ -33,6 +36,7 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     let is_handover = found.action == "handover";
     let view = View {
         moves: moves.collect(),
+        assumed: explanation.assumed.as_ref().map(assumed_inputs),
         decision: found.into(),
         affinity: explanation.affinity.into(),
         room_for: Some(explanation.room_for).filter(|name| !name.is_empty()),
@@ -52,16 +56,26 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     line("")?;
     let whose = view.room_for.as_ref().map(|name| format!(" of volume {name}")).unwrap_or_default();
     let overload = || format!("overload{whose} expected from {}", time(peak_ms));
-    line(&view.decision.approach().unwrap_or_else(overload))?;
+    line(&view.decision.approach(&assumed).unwrap_or_else(overload))?;
     if !is_handover {
-        line(&format!("expected duration of the move {}", span(view.expected_duration_ms)))?;
+        let duration = span(view.expected_duration_ms);
+        line(&format!(
+            "expected duration of the move {duration}{}",
+            mark(assumed.copy_rate || assumed.size)
+        ))?;
     }
     line(&format!("load {:.0} requests/s, forecast by model {}", view.current_load, view.model))?;
-    line(&format!("source utilization {} without the move", percent(view.source_utilization)))?;
+    let utilization = percent(view.source_utilization);
+    line(&format!("source utilization {utilization}{} without the move", mark(is_source_assumed)))?;
     if let Some(seconds) = view.slo_p99_seconds {
         line(&format!("SLO p99 {} ms", (seconds * 1e6).round() / 1e3))?;
     }
     line(&format!("affinity score {}", view.affinity.describe()))?;
+    match view.assumed.as_deref() {
+        None => line("assumed inputs: not recorded")?,
+        Some([]) => line("assumed inputs: none")?,
+        Some(inputs) => line(&format!("assumed inputs: {}", inputs.join("; ")))?,
+    }
     top_rows(context, &view.moves, "segments")?;
     line("")?;
     context.output.list(&view.destinations)?;
@@ -70,6 +84,18 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     }
     line("")?;
     context.output.list(&view.forecast)
+}
+
+fn assumed_inputs(assumed: &rpc::AssumedInputs) -> Vec<String> {
+    let capacities = format!("capacity of {}", servers(&assumed.capacities));
+    let inputs = [
+        (!assumed.capacities.is_empty(), capacities.as_str()),
+        (assumed.round_trip_before, "round trip before"),
+        (assumed.round_trip_after, "round trip after"),
+        (assumed.copy_rate, "copy rate"),
+        (assumed.size, "size"),
+    ];
+    inputs.iter().filter(|(is_assumed, _)| *is_assumed).map(|&(_, name)| name.to_owned()).collect()
 }
 
 #[derive(Serialize)]
@@ -88,6 +114,8 @@ struct View {
     destinations: Vec<DestinationView>,
     destinations_omitted: u32,
     moves: Vec<MoveView>,
+    /// The inputs that were not measured. Null if an earlier release made the decision.
+    assumed: Option<Vec<String>>,
 }
 
 impl Item for View {
@@ -142,12 +170,14 @@ struct DestinationView {
     utilization: f64,
     verdict: String,
     description: String,
+    #[serde(skip)]
+    is_assumed: bool,
 }
 
 item! {
     "Destination" for DestinationView, |self, _|
     name: self.server;
     "SERVER" => self.server,
-    "PEAK UTILIZATION" => percent(self.utilization),
+    "PEAK UTILIZATION" => percent(self.utilization) + mark(self.is_assumed),
     "VERDICT" => self.description,
 }

@@ -2,6 +2,7 @@
 
 mod decision;
 mod explain;
+mod locality;
 mod models;
 mod outlook;
 mod replay;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tidewater_proto::rpc;
 
+pub(crate) use self::locality::LocalityView;
 pub(super) use self::show::show_hold;
 use crate::{
     commands::Context,
@@ -61,6 +63,9 @@ pub(crate) enum Verb {
     Follow {
         /// Name of the volume
         volume: String,
+        /// Instead of changing the setting, move all of the data now, whatever the planner's mode, cooldown and budget
+        #[arg(long)]
+        now: bool,
     },
     /// Keep a volume's data in place when its program moves; overload still moves it
     Unfollow {
@@ -82,7 +87,12 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
         Noun::Predict(Verb::Models(args)) => models::leaders(context, args).await,
         Noun::Predict(Verb::Accuracy(args)) => models::accuracy(context, args).await,
         Noun::Predict(Verb::Space) => space::run(context).await,
-        Noun::Predict(Verb::Follow { volume }) => status::follow(context, volume, true).await,
+        Noun::Predict(Verb::Follow { volume, now: true }) => {
+            locality::follow_now(context, volume).await
+        }
+        Noun::Predict(Verb::Follow { volume, now: false }) => {
+            status::follow(context, volume, true).await
+        }
         Noun::Predict(Verb::Unfollow { volume }) => status::follow(context, volume, false).await,
         Noun::Predict(Verb::Retrain) => status::retrain(context).await,
         Noun::Predict(Verb::Replay(args)) => replay::run(context.output, &args),
@@ -97,6 +107,11 @@ fn span(ms: u64) -> String {
 
 fn percent(fraction: f64) -> String {
     format!("{:.0}%", 100.0 * fraction)
+}
+
+/// The suffix of a figure that may rest on an assumption.
+fn mark(is_assumed: bool) -> &'static str {
+    if is_assumed { " (assumed)" } else { "" }
 }
 
 /// Prints a blank line and the first rows, if there are any. `rest` describes the rows that are left out.

@@ -221,6 +221,12 @@ fn operations() -> Vec<Action> {
             decision(),
         ),
         action(
+            "predict follow",
+            "Move data to its reader",
+            "A migration moves the volume to the servers nearest to the host that reads it.",
+            [volume(), Field::new(Kind::Switch, "now", "Now")],
+        ),
+        action(
             "job cancel",
             "Cancel job",
             "The job ends and leaves its volume usable. A rollback is undone.",

@@ -5,7 +5,7 @@ use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
 use super::{Error, Parameters, findings, forms, load};
-use crate::commands::{Context, volume::document};
+use crate::commands::{Context, predict::LocalityView, volume::document};
 
 fn request(parameters: &Parameters) -> rpc::PageRequest {
     let Parameters { descending, offset, limit, .. } = *parameters;
@@ -75,6 +75,7 @@ pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Err
     let request = rpc::GetVolumeRequest { name: name.clone() };
     let detail = context.cluster.get_volume_detail(request).await?;
     let volume = document(context, &name).await?;
+    let locality = LocalityView::fetch(context, &name).await;
     let share = |share: &rpc::ServerShare| {
         let rpc::Topology { region, zone, rack, host } = share.topology.clone().unwrap_or_default();
         json!({
@@ -92,6 +93,7 @@ pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Err
     let schedule = detail.schedule.map(|one| json!({ "everyMs": one.every_ms, "keep": one.keep }));
     Ok(json!({
         "volume": volume,
+        "locality": locality,
         "row": detail.summary.as_ref().map(volume_row),
         "groups": findings(&detail.groups),
         "servers": detail.servers.iter().map(share).collect::<Value>(),

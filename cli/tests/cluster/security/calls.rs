@@ -68,7 +68,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
-         Predictions/SetFollowing
+         Predictions/SetFollowing Predictions/FollowNow
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
     ),
@@ -91,7 +91,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
          Console/GetSummary Console/SearchVolumes Console/GetVolumeDetail Console/SearchPrograms
-         Console/SearchEvents Console/GetOutlook Quotas/ListQuotas
+         Console/SearchEvents Console/GetOutlook Quotas/ListQuotas Predictions/GetLocality
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
          Health/GetHealth Health/ListVolumeHealth",
     ),

@@ -41,7 +41,9 @@ pub use input::{
 };
 pub use output::{Move, Outlook, Plan, Proposal};
 use overload::{Basis, Overload};
-pub use proximity::{Approach, Arrival, Followed, Reader, follow, is_nearer};
+pub use proximity::{
+    Approach, Arrival, Followed, Reader, follow, follow_now, is_nearer, is_noticeable,
+};
 pub use table::overload_cost;
 use table::{Table, Weights};
 pub use timeline::{HORIZON, Load, SUSTAIN, Timeline};

@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use super::{
-    Cluster, Freedom, Members, Policy, Proposal, Timeline,
+    Cluster, Freedom, Members, Move, Policy, Proposal, Timeline,
     copy::{FAILURES_MAX, MANY_REPLICAS, restriction},
     defaults,
     destination::{ALTERNATIVES_MAX, Purpose, obstacle},
@@ -27,6 +27,11 @@ const BUSY_READS: f32 = 0.01;
 /// Whether a round trip of `micros` is clearly shorter than one of `other`. The margin absorbs errors of measurement.
 pub fn is_nearer(micros: u32, other: u32) -> bool {
     micros.max(1) <= other / 2
+}
+
+/// Whether it is worth bringing `reads` per second nearer, of a volume that has `all_reads`.
+pub fn is_noticeable(reads: f32, all_reads: f32) -> bool {
+    reads >= READS_MIN.max(SHARE_MIN * all_reads)
 }
 
 /// The relation between a program and a host.
@@ -108,13 +113,8 @@ pub fn follow(
     order.sort_by(|a, b| score(b).total_cmp(&score(a)));
 
     let involved = earlier.iter().flat_map(|p| p.sources.iter().chain(&p.targets));
-    let mut round = Round {
-        draft: Draft::new(Table::new(cluster, timeline), &policy),
-        involved: involved.copied().collect(),
-    };
-    for (free, server) in round.draft.free_bytes.iter_mut().zip(&cluster.servers) {
-        *free = server.spare_bytes.min(server.free_bytes).into();
-    }
+    let mut round = Round::new(cluster, timeline, &policy);
+    round.involved.extend(involved);
     // A volume gets one proposal per round, so a copy is judged by the placement that handovers have left.
     let mut served = std::collections::BTreeMap::new();
     for action in [Round::hand_over, Round::copy] {
@@ -135,6 +135,31 @@ pub fn follow(
     let approaches = propose::proposals(&round.draft).into_iter().map(approach).collect();
     let held = round.draft.held.iter().filter(|(volume, _)| !served.contains_key(volume));
     Followed { approaches, held: held.map(|(&volume, &hold)| (volume, hold)).collect() }
+}
+
+/// Plans an operator's request to bring all segments of a volume near to `reader`, whether or not that pays.
+///
+/// # Errors
+///
+/// Returns the obstacle if no segment can move.
+pub fn follow_now(
+    cluster: &Cluster,
+    timeline: &Timeline,
+    policy: &Policy,
+    reader: &Reader,
+) -> Result<Vec<Move>, Hold> {
+    let mut round = Round { is_requested: true, ..Round::new(cluster, timeline, policy) };
+    // A copy makes the new replica the primary, so no segment changes twice.
+    round.copy(reader);
+    round.hand_over(reader);
+    let Draft { journal, held, .. } = round.draft;
+    if journal.is_empty() {
+        return Err(held.get(&reader.volume).copied().unwrap_or(Hold::NoDestination));
+    }
+    Ok(journal
+        .iter()
+        .map(|change| Move { segment: change.key.segment(), target: change.to })
+        .collect())
 }
 
 impl Policy {
@@ -163,9 +188,19 @@ struct Round<'a> {
     draft: Draft<'a>,
     /// The servers whose load the earlier proposals change.
     involved: BTreeSet<usize>,
+    /// An operator has asked for the moves, so they need not pay, and include idle segments.
+    is_requested: bool,
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
+    fn new(cluster: &'a Cluster, timeline: &'a Timeline, policy: &'a Policy) -> Self {
+        let mut draft = Draft::new(Table::new(cluster, timeline), policy);
+        for (free, server) in draft.free_bytes.iter_mut().zip(&cluster.servers) {
+            *free = server.spare_bytes.min(server.free_bytes).into();
+        }
+        Self { draft, involved: BTreeSet::new(), is_requested: false }
+    }
+
     /// The volume's mean forecast reads per second, or its present ones if there is no forecast.
     fn reads(&self, volume: usize) -> f32 {
         let timeline = self.draft.timeline();
@@ -187,8 +222,9 @@ impl Round<'_> {
         let segments = &self.draft.cluster().volumes[volume].segments;
         let rated =
             segments.iter().enumerate().map(|(i, s)| (reads * s.reads, Key::new(volume, i)));
+        let least = if self.is_requested { 0.0 } else { BUSY_READS };
         let mut busy: Vec<_> =
-            rated.filter(|&(reads, key)| reads >= BUSY_READS && self.draft.is_open(key)).collect();
+            rated.filter(|&(reads, key)| reads >= least && self.draft.is_open(key)).collect();
         busy.sort_by(|a, b| b.0.total_cmp(&a.0));
         busy
     }
@@ -251,7 +287,7 @@ impl Round<'_> {
     }
 
     fn is_noticeable(&self, reader: &Reader, reads: f32) -> bool {
-        reads >= READS_MIN.max(SHARE_MIN * self.reads(reader.volume))
+        self.is_requested || is_noticeable(reads, self.reads(reader.volume))
     }
 
     fn copy(&mut self, reader: &Reader) {
@@ -310,7 +346,8 @@ impl Round<'_> {
         let weight = f64::from(reads * draft.volume(key).affinity.score() / 100.0) * self.horizon();
         let pays = |&server: &u32| {
             let distance = reader.distance(server);
-            is_nearer(distance, present) && weight * f64::from(present - distance) / 1e6 > cost
+            is_nearer(distance, present)
+                && (self.is_requested || weight * f64::from(present - distance) / 1e6 > cost)
         };
         let mut destinations: Vec<_> = usable.iter().copied().filter(pays).collect();
         destinations.sort_by_key(|&server| {

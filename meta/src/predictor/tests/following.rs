@@ -6,7 +6,9 @@ use tidewater_predict::planner::Hold;
 
 use super::*;
 use crate::{
+    diagnosis::checks::hosts::differing_zones,
     health::readers::{Observations, Readers},
+    predictor::locality::{Progress, Situation},
     schedule::{
         migration::request::Destination,
         rebalance::{self, Goal},
@@ -99,6 +101,32 @@ impl Site {
     /// Runs both loops, and returns the number of decisions.
     fn read_for(&mut self, steps: usize) -> usize {
         (0..steps).filter_map(|_| self.step(READS, None)).count()
+    }
+
+    fn progress(&mut self, reads: f32) -> Progress {
+        let frame = &self.frame(reads, None);
+        let situation = Situation {
+            state: &self.model.log.state,
+            volume: VOLUME,
+            reader: self.readers().get(VOLUME).unwrap(),
+            frame,
+            wall_ms: self.wall_ms,
+            round_ms: self.models.time_ms,
+            hold: None,
+        };
+        situation.progress()
+    }
+
+    /// The new primaries that an operator's request would choose.
+    fn requested_primaries(&mut self, reads: f32) -> Result<Vec<u64>, Hold> {
+        let (frame, _) = self.measure(reads, None);
+        let mut targets = None;
+        self.run(|sources, _, monitor| {
+            let reader = sources.detector.readers.get(VOLUME).unwrap();
+            targets = Some(monitor.follow_now(sources, &frame, VOLUME, reader));
+            Vec::new()
+        });
+        Ok(targets.unwrap()?.values().map(|servers| servers[0].0).collect())
     }
 
     fn has_replicas_on(&self, server: ServerId) -> bool {
@@ -362,4 +390,64 @@ fn holders_without_a_host_name_keep_their_own_zones() {
     }
     let distance = |id| site.readers().get(VolumeId(id)).unwrap().location.distance(FAST);
     assert_eq!([1, 2].map(distance), [300, 1_000]);
+}
+
+#[test]
+fn a_copy_starts_at_the_reported_time() {
+    let mut site = Site::with_reader_on("host-4", Mode::Auto);
+    site.read_for(1);
+    assert!(matches!(site.progress(0.0), Progress::Held(reason) if reason.contains("too few")));
+    let reported = site.progress(READS);
+    assert!((0..70).any(|_| site.step(READS, None).is_some()));
+    let earliest_ms = site.last_decision().created_ms;
+    assert_eq!(reported, Progress::Waiting { reason: Hold::Unsettled.describe(), earliest_ms });
+    site.read_for(30);
+    assert_eq!(site.progress(READS), Progress::Local);
+
+    site.move_to("host-2");
+    site.set(Mode::Shadow);
+    assert!(matches!(site.progress(READS), Progress::Held(reason) if reason.contains("shadow")));
+}
+
+#[test]
+fn a_request_moves_idle_segments_at_once_but_overloads_no_server() {
+    for (host, reads, expected) in [
+        ("host-4", 0.0, Ok(vec![4, 4])),
+        ("host-2", 0.0, Ok(vec![2, 2])),
+        ("host-2", PEAK, Err(Hold::NoDestination)),
+    ] {
+        let mut site = Site::with_reader_on(host, Mode::Off);
+        assert_eq!(site.requested_primaries(reads), expected, "{host}");
+    }
+}
+
+#[test]
+fn a_decision_records_its_assumed_inputs() {
+    let assumed = |host, micros: &[u64]| {
+        let mut site = Site::with_reader_on(host, Mode::Auto);
+        site.locate(micros);
+        assert!((0..70).any(|_| site.step(READS, None).is_some()));
+        Evidence::of(site.last_decision()).assumed.unwrap()
+    };
+    let copy = assumed("host-4", &[]);
+    assert_eq!(copy.capacities, [FAST]);
+    assert_eq!((copy.round_trips, copy.copy_rate, copy.size), ([true; 2], true, true));
+    let handover = assumed("elsewhere", &[900, 800, 350, 950]);
+    assert_eq!((handover.round_trips, handover.copy_rate), ([false; 2], false));
+    // A measurement below the time that the labels imply is not used.
+    assert_eq!(assumed("elsewhere", &[900, 800, 120, 950]).round_trips, [false, true]);
+}
+
+#[test]
+fn a_client_whose_zone_contradicts_its_hosts_server_is_reported() {
+    for (host, zone, expected) in
+        [("host-4", "east-1", 1), ("host-4", "east", 0), ("host-4", "", 0), ("other", "west", 0)]
+    {
+        let mut site = Site::with_shares(Mode::Auto, 1, &[1.0]);
+        site.model.log.state.servers.get_mut(&FAST).unwrap().topology.zone = "east".to_owned();
+        let topology =
+            Topology { zone: zone.to_owned(), host: host.to_owned(), ..Topology::default() };
+        site.attach_as("v", Holder { topology, ..Holder::default() }, AttachMode::Exclusive);
+        assert_eq!(differing_zones(&site.model.log.state).len(), expected, "{host} in {zone:?}");
+    }
 }

@@ -209,9 +209,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
+        ("Predictions", "GetLocality") => only(READ),
         ("PredictReports", "GetPredictReport") => only(READ),
         ("Predictions", "SetPredictSettings" | "RetrainModels" | "SetFollowing") => only(ADMIN),
-        ("Predictions", "ApproveDecision" | "VetoDecision") => only(ADMIN),
+        ("Predictions", "ApproveDecision" | "VetoDecision" | "FollowNow") => only(ADMIN),
 
         ("ReplicaSets", "ChangeSets") => only(SERVER),
 

@@ -169,5 +169,12 @@ fn explanation(evidence: &Evidence, outcome: &Outcome) -> rpc::DecisionExplanati
         forecast: points.collect(),
         destinations: explanation.destinations.iter().map(verdict).collect(),
         destinations_omitted: explanation.destinations_omitted as u32,
+        assumed: evidence.assumed.as_ref().map(|assumed| rpc::AssumedInputs {
+            capacities: ids(&assumed.capacities),
+            round_trip_before: assumed.round_trips[0],
+            round_trip_after: assumed.round_trips[1],
+            copy_rate: assumed.copy_rate,
+            size: assumed.size,
+        }),
     }
 }

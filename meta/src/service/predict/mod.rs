@@ -2,6 +2,7 @@
 
 mod decisions;
 mod forecasts;
+mod locality;
 mod status;
 
 use tidewater_proto::rpc::{self, predictions_server};
@@ -9,6 +10,7 @@ use tidewater_proto::rpc::{self, predictions_server};
 use self::{
     decisions::{approve_decision, get_decision, list_decisions, veto_decision},
     forecasts::{get_forecast, list_backtests, list_scores},
+    locality::{follow_now, get_locality},
     status::get_predict_status,
 };
 use super::{unary_service, wire::actor};
@@ -31,6 +33,8 @@ unary_service! {
     set_predict_settings(consensus, predictor; SetPredictSettingsRequest) -> PredictStatus;
     retrain_models(consensus, predictor; RetrainModelsRequest) -> PredictStatus;
     set_following(consensus; SetFollowingRequest) -> Empty;
+    get_locality(consensus, fleet, telemetry, predictor; GetVolumeRequest) -> Locality;
+    follow_now(consensus, fleet, telemetry, predictor, jobs; FollowNowRequest) -> FollowNowReply;
     list_scores(consensus, predictor; Empty) -> ListScoresReply;
     get_forecast(consensus, predictor; GetForecastRequest) -> VolumeForecast;
     list_backtests(consensus, predictor; ListBacktestsRequest) -> ListBacktestsReply;

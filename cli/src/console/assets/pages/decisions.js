@@ -26,19 +26,21 @@ import { forecastChart } from "./volume.js";
 
 /** The charts of a decision cover at least this many telemetry intervals on each side. */
 const INTERVALS_MIN = 30;
+/** The utilisation above which a server is overloaded, unless an SLO lowers the limit. */
+const UTILIZATION_MAX = 0.8;
 
 /** @type {(seconds: number | null) => string} */
 const overload = (seconds) => duration(seconds == null ? null : Math.max(seconds, 0) * 1000);
 
 /** A handover has no migration, and takes effect when it starts. @type {(decision: Decision) => string} */
-const progress = ({ action, state, migrationState }) =>
-  action === "handover" && state === "started" ? "handed over" : (migrationState ?? state);
+const progress = ({ action, state, migrationState, progress }) =>
+  action === "handover" && state === "started" ? "handed over" : (migrationState ?? progress);
 
 /** @type {(decision: Decision) => HTMLElement} */
 export function stateBadge(decision) {
   const text = progress(decision);
   if (text === "pending") return badge("warning", "awaits approval");
-  if (/^(shadow|vetoed|expired|cancelled)$/.test(text)) return badge("muted", text);
+  if (/^(shadow|vetoed|expired|cancelled|ended)$/.test(text)) return badge("muted", text);
   return badge(text.startsWith("roll") ? "warning" : /^(done|handed over)$/.test(text) ? "good" : "active", text);
 }
 
@@ -55,7 +57,10 @@ function change(decision, field, format) {
     const reason = decision.state !== "started" ? "not moved" : decision.paid == null ? "measuring" : MISSING;
     return element("span", {}, `${format(before)} → `, toned("muted", reason));
   }
-  const tone = before == null || Math.abs(after - before) <= 0.1 * before ? "muted" : after < before ? "good" : "bad";
+  // A move that paid and overloaded no server is harmless, even if a figure rose.
+  const isOverloaded = (decision.after.utilization ?? 0) > UTILIZATION_MAX;
+  const rise = isOverloaded || (field === "p99Seconds" && decision.paid === false) ? "bad" : "muted";
+  const tone = before == null || Math.abs(after - before) <= 0.1 * before ? "muted" : after < before ? "good" : rise;
   const scale = Math.max(before ?? 0, after, field === "utilization" ? 1 : Number.MIN_VALUE);
   const bars = element("span", { class: "pair" }, bar((before ?? 0) / scale, "muted"), bar(after / scale, tone));
   return element(
@@ -178,6 +183,7 @@ const reasons = (decision) =>
     "Load without the move": percent(decision.sourceUtilization),
     "IOPS at the time": measure(decision.currentLoad),
     Model: decision.model,
+    "Assumed inputs": decision.assumed ? decision.assumed.join("; ") || "none" : "not recorded",
     "SLO (p99)": decision.sloP99Seconds == null ? "none" : latency(decision.sloP99Seconds),
     Affinity: Object.entries(decision.affinity)
       .map(([term, value]) => `${term} ${number(value, term === "score" ? 0 : 2)}`)

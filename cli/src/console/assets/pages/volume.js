@@ -77,6 +77,19 @@ function placement({ servers, volume }) {
   ];
 }
 
+/** @type {(name: string, locality: Locality) => Content} */
+function localityPanel(name, { host, localReadRatio, state, reason, earliestMoveMs }) {
+  const fixed = { volume: name, now: "on" };
+  const button = /^(waiting|held)$/.test(state) && actionButton("Move now", "predict-follow", { fixed });
+  const pairs = {
+    "Read from": host,
+    "Local reads": percent(localReadRatio),
+    "Not followed because": reason,
+    "Earliest move": earliestMoveMs != null && time(earliestMoveMs),
+  };
+  return panel("Locality", button, facts(pairs, "inline"));
+}
+
 /** @type {(value: SettingValue) => string} */
 function settingText(value) {
   if (typeof value === "number") return number(value);
@@ -236,6 +249,7 @@ const commands = ({ name, parent, pin }) =>
     "Limit its IOPS": command("volume set", [name], { "iops-limit": "IOPS" }),
     "Set an SLO": command("slo set", [], { volume: name, p99: "10ms" }),
     Move: command("volume migrate", [name], { to: "SERVERS" }),
+    "Move to its reader": command("predict follow", [name], { now: true }),
     Unpin: pin && command("volume unpin", [name]),
     "Detach from its parent": parent && command("volume flatten", [name]),
     "Move to the trash": command("volume delete", [name]),
@@ -282,6 +296,7 @@ export function volume(summary, name) {
         panel("Replicas", undefined, placement(detail)),
         panel("Settings", undefined, settings(detail)),
       ),
+      detail.locality && localityPanel(name, detail.locality),
       snapshotPanel(detail.volume),
       backupPanels(name),
       panel(

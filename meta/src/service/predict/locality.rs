@@ -1,0 +1,194 @@
+//! Handlers that report how near a volume is to its reader, and that bring it nearer on request.
+
+use std::sync::Arc;
+
+use tidewater_proto::{feature_level::RELEASE_0_3, ids::VolumeId, rpc};
+
+use super::read_models;
+use crate::{
+    consensus::{Consensus, Failure, Reply},
+    health::readers::{Reader, Readers},
+    leader::{
+        jobs::{Jobs, await_heartbeats},
+        placement::plan_migration,
+    },
+    predict::planner::Hold,
+    predictor::{
+        Predictor,
+        follow::Targets,
+        input::Sources,
+        locality::{Progress, Situation, far_segments},
+    },
+    reports::Fleet,
+    schedule::migration::request::{Destination, Request},
+    service::wire::{actor, find_volume},
+    state::{
+        State,
+        apply::migration::check_idle,
+        command::Command,
+        migration::{MigrationRow, Op, Reason, Spec},
+        outcome::Rejected,
+    },
+    telemetry::{Telemetry, refresh_sizes},
+};
+
+/// The host that the volume can follow, or the reason why there is none.
+fn reader_of(readers: &Readers, volume: VolumeId) -> Result<&Reader, &'static str> {
+    let reader = readers.get(volume).ok_or("no single host reads the volume")?;
+    if !reader.location.has_local_servers() {
+        return Err(
+            "neither labels nor round trips show that any server is nearer to the reader than the others",
+        );
+    }
+    Ok(reader)
+}
+
+pub(super) async fn get_locality(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    predictor: &Predictor,
+    request: rpc::GetVolumeRequest,
+) -> Reply<rpc::Locality> {
+    consensus.linearized().await?;
+    let volume = find_volume(&consensus.view().state, &request.name)?.id;
+    let last_round = read_models(predictor, move |models| {
+        (models.time_ms, models.volumes.get(&volume).and_then(|model| model.outlook.hold))
+    });
+    let (round_ms, hold) = last_round.await?;
+    let readers = Arc::clone(&fleet.detector().readers);
+    let frame = &telemetry.current();
+    let wall_ms = consensus.wall_ms();
+    let state = &consensus.view().state;
+    let local_reads = frame.local_reads(&readers, volume);
+    let described = |state: &str, reason: &str| rpc::Locality {
+        host: readers.get(volume).map(|reader| reader.location.host.clone()).unwrap_or_default(),
+        local_reads,
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        earliest_ms: None,
+    };
+    // A clone's ancestor is read without an attachment of its own.
+    if local_reads.is_none() && state.attachments.values().all(|row| row.volume != volume) {
+        return Ok(described("unused", ""));
+    }
+    let reader = match reader_of(&readers, volume) {
+        Ok(reader) => reader,
+        Err(reason) => return Ok(described("no-preference", reason)),
+    };
+    let situation = Situation { state, volume, reader, frame, wall_ms, round_ms, hold };
+    Ok(match situation.progress() {
+        Progress::Local => described("local", ""),
+        Progress::Moving { migration } => {
+            described("moving", &format!("migration {migration} is running"))
+        }
+        Progress::Waiting { reason, earliest_ms } => {
+            rpc::Locality { earliest_ms: Some(earliest_ms), ..described("waiting", reason) }
+        }
+        Progress::Held(reason) => described("held", reason),
+    })
+}
+
+pub(super) async fn follow_now(
+    consensus: &Arc<Consensus>,
+    fleet: &Fleet,
+    telemetry: &Arc<Telemetry>,
+    predictor: &Predictor,
+    jobs: &Jobs,
+    request: rpc::FollowNowRequest,
+) -> Reply<rpc::FollowNowReply> {
+    consensus.authoritative().await?;
+    let volume = find_volume(&consensus.view().state, &request.volume)?.id;
+    let refusal = |reason: &str| {
+        Rejected::conflict(format!(
+            "cannot move volume {:?} to its reader: {reason}",
+            request.volume
+        ))
+    };
+    await_heartbeats(consensus, fleet).await;
+    refresh_sizes(consensus, telemetry, volume).await;
+    // Admission also makes a retry wait for an earlier attempt.
+    let _admission = jobs.admit().await?;
+    let readers = Arc::clone(&fleet.detector().readers);
+    let reader = reader_of(&readers, volume).map_err(refusal)?;
+    let reply = |state: &State, migration: Option<&MigrationRow>| rpc::FollowNowReply {
+        host: reader.location.host.clone(),
+        migration: migration.map(|row| row.id),
+        segments: migration.map_or(0, |row| row.segments),
+        bytes: migration.map_or(0, |row| row.bytes),
+        segments_left: far_segments(state, volume, &reader.location) as u32,
+    };
+    let probation_ms = {
+        let state = &consensus.view().state;
+        state.check_level(RELEASE_0_3)?;
+        let is_same =
+            |row: &&MigrationRow| request.request != 0 && row.spec.request == request.request;
+        if let Some(earlier) = state.migrations.all().find(is_same) {
+            return Ok(reply(state, Some(earlier)));
+        }
+        check_idle(state, volume)?;
+        if far_segments(state, volume, &reader.location) == 0 {
+            return Ok(reply(state, None));
+        }
+        if state.migrations.homes.contains(&volume) {
+            return Err(refusal(Hold::Pinned.describe()).into());
+        }
+        state.predict_settings().probation_ms
+    };
+    let targets = choose_targets(consensus, fleet, telemetry, predictor, volume, reader).await?;
+    let wanted = Request {
+        // Unlike a manual migration, one for proximity does not pin the volume.
+        spec: Spec {
+            volume,
+            reason: Reason::Proximity,
+            decision: None,
+            probation_ms,
+            request: request.request,
+        },
+        actor: actor(&request.actor),
+        destination: Destination::Exact(targets.map_err(|hold| refusal(obstacle(hold)))?),
+        segments: None,
+        primary: None,
+    };
+    let start = plan_migration(consensus, fleet, telemetry, &wanted)?;
+    consensus.propose(Command::Migration(Op::Start(start))).await?;
+    let state = &consensus.view().state;
+    let migrations = state.migrations.all().filter(|row| row.spec.volume == volume);
+    Ok(reply(state, migrations.max_by_key(|row| row.id)))
+}
+
+fn obstacle(hold: Hold) -> &'static str {
+    match hold {
+        Hold::NoDestination => {
+            "no nearer server is available with space, headroom and a suitable failure domain, or the segments \
+             are under repair or have just moved; see `tidewater predict status` and `tidewater health`"
+        }
+        _ => hold.describe(),
+    }
+}
+
+/// Runs the planner on a blocking thread.
+async fn choose_targets(
+    consensus: &Arc<Consensus>,
+    fleet: &Fleet,
+    telemetry: &Arc<Telemetry>,
+    predictor: &Predictor,
+    volume: VolumeId,
+    reader: &Reader,
+) -> Reply<Result<Targets, Hold>> {
+    let consensus = Arc::clone(consensus);
+    let telemetry = Arc::clone(telemetry);
+    let detector = fleet.detector().clone();
+    let reader = reader.clone();
+    let planned = predictor.read_monitor(move |monitor| {
+        let sources = Sources {
+            live: &consensus.live,
+            detector: &detector,
+            now: consensus.now(),
+            wall_ms: consensus.wall_ms(),
+            stored_bytes: &|segment| telemetry.stored_bytes(segment),
+        };
+        monitor.follow_now(&sources, &telemetry.current(), volume, &reader)
+    });
+    planned.await.ok_or(Failure::Stopping)
+}
