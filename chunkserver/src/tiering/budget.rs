@@ -23,6 +23,10 @@ impl Budget {
 
     /// Pays for the move of one chunk.
     pub fn charge(&mut self) {
-        self.0.take(CHUNK_BYTES as f64);
+        self.charge_bytes(CHUNK_BYTES);
+    }
+
+    pub(super) fn charge_bytes(&mut self, bytes: u64) {
+        self.0.take(bytes as f64);
     }
 }

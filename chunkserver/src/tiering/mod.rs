@@ -8,12 +8,14 @@
 //! | `streams` | detection of sequential readers |
 //! | `history` | the order of a segment's cold reads, and what followed each |
 //! | `prediction` | the scoring of guesses, and their benefit |
+//! | `ledger` | whether the followed guesses save enough waiting to continue |
 //! | `waits` | the waiting that moves cause on the slowest tier |
 //! | `payback` | whether promoting on a miss pays off for a volume |
 //! | `shadow` | whether recency or frequency should rank the chunks |
 //! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
 //! | `volume` | a volume's rule and statistics |
 //! | `survey` | the periodic pass over all chunks |
+//! | `pieces` | clean copies of small parts of slow chunks, which only the replay enables |
 //! | `policy` | the choice of moves |
 //! | `budget` | the byte budget of a replay |
 //! | [`replay`] | evaluation on block traces |
@@ -24,7 +26,9 @@ mod classes;
 mod clustering;
 mod heat;
 mod history;
+mod ledger;
 mod payback;
+mod pieces;
 mod policy;
 mod prediction;
 pub mod replay;

@@ -10,18 +10,28 @@ use std::{
 
 use super::{
     history::{CONTEXT, DEPTH, Guess, History},
+    ledger::Ledger,
     table::{ChunkId, SegmentKey},
 };
 
 /// A guess wins if its chunk is read within this many cold reads of the volume.
 const DEADLINE_READS: u64 = 32;
+/// Cold reads from which the interval between a chunk's misses is estimated.
+const RECENT_MAX: usize = 128;
+/// A deadline is at most that interval divided by this number.
+const CHANCE_DIVISOR: usize = 6;
 /// Guesses that a shard scores at a time. The oldest is dropped unscored.
 const OPEN_MAX: usize = 1_024;
+/// A guess is charged for a cold read of its victim, until guesses have evicted this many other chunks.
+const DISPLACED_MAX: usize = 32;
 /// The share of its guesses that a kind must win to be followed, and the losses that each kind starts with.
 const WIN_RATE_MIN: f32 = 0.6;
 const PRIOR_LOSSES: f32 = 2.0;
 /// Weight that a kind's score keeps at each scored guess.
 const MEMORY: f32 = 0.99;
+/// The coverage from which guesses [lead](Predictor::leads), and the weight of the newest cold read in it.
+const LEADING_COVERAGE: f32 = 0.25;
+const COVERAGE_WEIGHT: f32 = 1.0 / 64.0;
 /// Log entries per stored chunk, which bounds the memory for sparse segments.
 const ENTRIES_PER_CHUNK: usize = 4;
 /// Distances are grouped as 0, 1, 2 to 3, and 4 to 7.
@@ -59,6 +69,7 @@ struct Record {
     benefit: Benefit,
     /// Waiting that guesses have caused and that later savings must offset, because `saved` never decreases.
     debt: Duration,
+    ledger: Ledger,
 }
 
 impl Default for Record {
@@ -68,6 +79,7 @@ impl Default for Record {
             cold_reads: 0,
             benefit: Benefit::default(),
             debt: Duration::ZERO,
+            ledger: Ledger::default(),
         }
     }
 }
@@ -81,8 +93,25 @@ impl Record {
 
     fn trusts(&self, kind: usize, break_even: f32) -> bool {
         let Score { wins, guesses } = self.scores[kind];
-        wins >= WIN_RATE_MIN.max(break_even) * (guesses + PRIOR_LOSSES)
+        self.ledger.allows_guesses()
+            && wins >= WIN_RATE_MIN.max(break_even) * (guesses + PRIOR_LOSSES)
     }
+}
+
+/// The conditions under which guesses are judged.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    /// The share of its guesses that a kind must win to save more waiting than it causes.
+    pub(super) break_even: f32,
+    /// The waiting that a correct guess saves besides that of the first read, in misses.
+    pub(super) further_saving: f32,
+    /// The number of chunks that fit the fastest tier.
+    pub(super) capacity: u64,
+}
+
+impl Terms {
+    /// The terms of a large tier, on which moves delay nobody.
+    pub(super) const FREE: Self = Self { break_even: 0.0, further_saving: 0.0, capacity: u64::MAX };
 }
 
 /// A guess that has not been scored yet.
@@ -102,27 +131,43 @@ pub(super) struct Predictor {
     open: VecDeque<Open>,
     /// Chunks that were promoted on a guess and have not been read since.
     unread: BTreeSet<ChunkId>,
+    /// The victims of the latest guesses, each with the volume of its guess.
+    displaced: VecDeque<(ChunkId, u64)>,
+    /// The share of recent cold reads whose chunk a guess had promoted.
+    coverage: f32,
+    /// The latest cold reads of all volumes, without bursts.
+    recent: VecDeque<ChunkId>,
     pub(super) miss_cost: Duration,
 }
 
 impl Predictor {
     /// Records a read of a chunk in a segment that stores `stored` chunks. Returns the chunks to promote or keep, the
-    /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier. A kind of guess must
-    /// win at least the share `break_even`.
+    /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier.
     pub(super) fn read(
         &mut self,
         id: ChunkId,
         is_miss: bool,
         stored: usize,
-        break_even: f32,
+        terms: Terms,
         is_slow: impl Fn(ChunkId) -> bool,
     ) -> Vec<ChunkId> {
         let was_guessed = self.unread.remove(&id);
         if !was_guessed && !is_miss {
             return Vec::new();
         }
+        let saving = 1.0 + terms.further_saving;
+        if let Some(at) = self.displaced.iter().position(|(victim, _)| *victim == id)
+            && let Some((_, volume)) = self.displaced.remove(at)
+        {
+            self.volumes.entry(volume).and_modify(|record| record.ledger.add(-saving));
+        }
         let record = self.volumes.entry(id.segment.0).or_default();
-        if !is_miss {
+        if was_guessed {
+            record.ledger.add(saving - f32::from(is_miss));
+        }
+        if is_miss {
+            record.ledger.missed();
+        } else {
             record.benefit.early_reads += 1;
             record.benefit.saved += self.miss_cost.saturating_sub(record.debt);
             record.debt = record.debt.saturating_sub(self.miss_cost);
@@ -140,6 +185,7 @@ impl Predictor {
         if is_burst {
             return Vec::new();
         }
+        self.coverage += COVERAGE_WEIGHT * (f32::from(was_guessed) - self.coverage);
         let mut wanted = Vec::new();
         for guess in history.guesses(id.chunk) {
             let chunk = ChunkId { chunk: guess.chunk, ..id };
@@ -149,26 +195,49 @@ impl Predictor {
                 if self.open.len() == OPEN_MAX {
                     self.open.pop_front();
                 }
-                let deadline = record.cold_reads + DEADLINE_READS;
+                // A chunk that misses often would be read within the usual deadline by chance.
+                let repeats = self.recent.iter().filter(|&&other| other == chunk).count();
+                let by_chance = RECENT_MAX / (CHANCE_DIVISOR * repeats).max(1);
+                // In a tiny tier, later guesses would evict the chunk before a late read.
+                let reads = DEADLINE_READS.min(by_chance as u64).min(terms.capacity);
+                let deadline = record.cold_reads + reads;
                 self.open.push_back(Open { chunk, kind, deadline });
             }
-            if !is_cold || record.trusts(kind, break_even) {
+            if !is_cold || record.trusts(kind, terms.break_even) {
                 wanted.push(chunk);
             }
         }
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(id);
         history.push(id.chunk, stored * ENTRIES_PER_CHUNK);
         wanted
     }
 
     /// Records that a guess for the volume has delayed a read.
     pub(super) fn delayed(&mut self, volume: u64, delay: Duration) {
-        self.volumes.entry(volume).and_modify(|record| record.debt += delay);
+        let Some(record) = self.volumes.get_mut(&volume) else { return };
+        record.debt += delay;
+        if !self.miss_cost.is_zero() {
+            record.ledger.add(-delay.div_duration_f32(self.miss_cost));
+        }
+    }
+
+    /// Records that a guess for the volume evicts `victim`, which would otherwise have stayed.
+    pub(super) fn displaces(&mut self, volume: u64, victim: ChunkId) {
+        if self.displaced.len() == DISPLACED_MAX {
+            self.displaced.pop_front();
+        }
+        self.displaced.push_back((victim, volume));
     }
 
     /// Records that a promotion on a guess has started.
     pub(super) fn promoted(&mut self, id: ChunkId) {
         self.unread.insert(id);
-        self.volumes.entry(id.segment.0).or_default().benefit.promotions += 1;
+        let record = self.volumes.entry(id.segment.0).or_default();
+        record.benefit.promotions += 1;
+        record.ledger.guessed();
     }
 
     /// Records that a chunk has left the fastest tier, or has failed to reach it.
@@ -176,6 +245,11 @@ impl Predictor {
         if self.unread.remove(&id) {
             self.volumes.entry(id.segment.0).or_default().benefit.wasted += 1;
         }
+    }
+
+    /// Whether guesses anticipate so many cold reads that they turn the fastest tier over.
+    pub(super) fn leads(&self) -> bool {
+        self.coverage > LEADING_COVERAGE
     }
 
     pub(super) fn is_unread(&self, id: ChunkId) -> bool {

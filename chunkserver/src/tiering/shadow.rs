@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{table::ChunkId, volume::is_clearly_more_frequent};
 
 /// Most slots of a simulated tier. A larger tier is scaled down together with the chunks.
-const SLOTS_MAX: u64 = 256;
+pub(super) const SLOTS_MAX: u64 = 256;
 /// The recorded frequencies of idle residents decay as the heat records do.
 const HALF_LIFE: Duration = Duration::from_hours(1);
 /// Weight that the score keeps at each sampled access.
@@ -68,7 +68,7 @@ pub(super) struct Shadows {
 
 impl Shadows {
     /// Feeds an access to a chunk with this `frequency`, for a fast tier of `capacity` chunks. A promotion
-    /// causes as much waiting as `move_cost` misses.
+    /// causes as much waiting as `move_cost` misses. If the chunk is in the sample, returns the waiting under LFU, in misses.
     pub(super) fn access(
         &mut self,
         id: ChunkId,
@@ -77,14 +77,14 @@ impl Shadows {
         delay: Duration,
         capacity: u64,
         move_cost: f32,
-    ) {
+    ) -> Option<f32> {
         if capacity != self.capacity {
             *self = Self { capacity, ..Self::default() };
         }
         let one_in = capacity.div_ceil(SLOTS_MAX).max(1);
         let key = id.segment.0 << 40 ^ u64::from(id.segment.1) << 16 ^ u64::from(id.chunk);
         if !(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).is_multiple_of(one_in) {
-            return;
+            return None;
         }
         if now >= self.halve_at {
             self.halve_at = now + HALF_LIFE;
@@ -106,5 +106,6 @@ impl Shadows {
         let lead = if self.recency_leads { KEEP } else { LEAD };
         self.recency_leads =
             self.lru_only > self.lfu_only + lead * (self.lru_only + self.lfu_only).sqrt();
+        Some(cost(by_lfu))
     }
 }

@@ -1,5 +1,6 @@
 //! The policy against a model of a store.
 
+mod pieces;
 mod prediction;
 mod readers;
 mod waits;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{CHUNK_BYTES, table::ChunkId};
+use super::{CHUNK_BYTES, prediction::Terms, table::ChunkId};
 use crate::arm::{Arm, Speed};
 
 /// Weight of the newest sample in the averages.
@@ -130,11 +130,13 @@ impl Waits {
         self.exposure * self.swap_seconds() / self.miss().as_secs_f32().max(1e-6)
     }
 
-    /// The share of guesses that must come true to save more waiting than they cause. It may exceed 1.
-    pub(super) fn break_even(&self, promotes_on_miss: bool) -> f32 {
-        // A guess that finds no idle time is overtaken by its reader, and saves only the further reads, or the move
-        // that the miss would have started.
-        let replaced = if promotes_on_miss { self.move_cost() } else { self.followers };
-        self.move_cost() / (1.0 - self.exposure + replaced).max(1e-6)
+    /// The terms for guesses, if the fastest tier holds `capacity` chunks. The break-even share may exceed 1.
+    pub(super) fn terms(&self, promotes_on_miss: bool, capacity: u64) -> Terms {
+        // A guess that finds no idle time is overtaken by its reader. It still saves the further reads, which would
+        // arrive before a promotion on the miss had ended, and that promotion itself.
+        let replaced = if promotes_on_miss { self.move_cost() } else { 0.0 };
+        let further_saving = self.followers + replaced;
+        let break_even = self.move_cost() / (1.0 - self.exposure + further_saving).max(1e-6);
+        Terms { break_even, further_saving, capacity }
     }
 }

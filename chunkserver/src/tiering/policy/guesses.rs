@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Access, Claim, Move, Policy, moves::QUEUE_SECONDS};
+use super::{Claim, Move, Policy, moves::QUEUE_SECONDS};
 use crate::tiering::{
     Benefit, Timing,
     heat::{AHEAD, Heat, MOVING, QUEUED, Ticks},
@@ -17,13 +17,12 @@ impl Policy {
     pub(super) fn time_read(
         &mut self,
         time: Duration,
-        access: &Access,
+        (at, bytes): (u64, u64),
         id: ChunkId,
         is_slow: bool,
     ) {
         self.waits.read(time, id, is_slow || self.predictor.is_unread(id));
         if is_slow {
-            let (at, bytes) = access.part(id.chunk);
             let (volume, delay) = self.waits.slow_read(time, at, bytes);
             self.predictor.delayed(volume, delay);
         }
@@ -41,13 +40,13 @@ impl Policy {
     pub(super) fn guess_after(&mut self, id: ChunkId, now: Ticks, placement: &dyn Placement) {
         let volume = self.volumes.get(&id.segment.0);
         let Some(volume) = volume.filter(|volume| !volume.rule.no_prediction) else { return };
-        let break_even = self.waits.break_even(self.promotes_on_miss(volume));
+        let terms = self.waits.terms(self.promotes_on_miss(volume), self.fast_capacity());
         let table = &self.table;
         let fastest = self.tiers.fastest();
         let stored = table.0.get(&id.segment).map_or(0, |segment| segment.0.len());
         let is_slow = |id| table.get(id).and_then(Heat::tier) > Some(fastest);
         let is_miss = is_slow(id) && !placement.is_buffered(id);
-        let wanted = self.predictor.read(id, is_miss, stored, break_even, is_slow);
+        let wanted = self.predictor.read(id, is_miss, stored, terms, is_slow);
         for id in wanted {
             let Some(heat) = self.table.get_mut(id) else { continue };
             heat.advance(now, 0.0, 0.0);
@@ -73,6 +72,15 @@ impl Policy {
                 && let Some(moves) = self.promote(id, self.tiers.fastest(), Claim::Guess, now)
             {
                 self.offered_guess = Some(id);
+                // Where misses are promoted, the miss would have evicted the same chunk.
+                if let Some(eviction) = moves.1
+                    && self
+                        .volumes
+                        .get(&id.segment.0)
+                        .is_some_and(|own| !self.promotes_on_miss(own))
+                {
+                    self.predictor.displaces(id.segment.0, eviction.chunk);
+                }
                 return Some(moves);
             }
         }

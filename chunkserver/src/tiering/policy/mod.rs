@@ -2,6 +2,7 @@
 
 mod guesses;
 mod moves;
+mod pieces;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,6 +14,7 @@ use super::{
     classes::{Classes, Features, features},
     heat::{AHEAD, EVACUATE, Heat, MOVING, ON_TRIAL, PASSED, QUEUED, ticks},
     payback::{Payback, Trials},
+    pieces::{Pieces, Source},
     prediction::Predictor,
     shadow::Shadows,
     streams::Streams,
@@ -106,6 +108,8 @@ pub struct Policy {
     /// Promotions that requests have triggered. The newest, at the back, goes first.
     queue: VecDeque<(ChunkId, Claim)>,
     predictor: Predictor,
+    /// `None` if the fastest tier holds only whole chunks, as on every server.
+    pieces: Option<Box<Pieces>>,
     waits: Waits,
     /// Guesses that wait for a move. The oldest, at the front, is due first.
     guesses: VecDeque<ChunkId>,
@@ -155,6 +159,7 @@ impl Policy {
             found: Findings::default(),
             queue: VecDeque::new(),
             predictor: Predictor::default(),
+            pieces: None,
             waits: Waits::default(),
             guesses: VecDeque::new(),
             offered_guess: None,
@@ -184,9 +189,15 @@ impl Policy {
     pub fn remove_segment(&mut self, segment: SegmentKey) {
         self.table.0.remove(&segment);
         self.predictor.remove_segment(segment);
+        if let Some(pieces) = &mut self.pieces {
+            pieces.remove_segment(segment);
+        }
         if self.table.0.range((segment.0, 0)..=(segment.0, u32::MAX)).next().is_none() {
             self.volumes.remove(&segment.0);
             self.predictor.remove_volume(segment.0);
+            if let Some(pieces) = &mut self.pieces {
+                pieces.remove_volume(segment.0);
+            }
         }
     }
 
@@ -221,6 +232,9 @@ impl Policy {
     /// Updates the space of each tier. A tier without a usable device is `None`.
     pub fn set_rooms(&mut self, rooms: [Option<Room>; TIERS]) {
         self.tiers = Tiers(rooms);
+        if let Some(pieces) = &mut self.pieces {
+            pieces.set_room(rooms[self.tiers.fastest()].map_or(0, |room| room.spare));
+        }
         for tier in 0..TIERS {
             let is_stuck = self.lower_tier(tier, tier).is_none()
                 || self.found.victims.get(&Pool::Tier(tier)).is_none_or(VecDeque::is_empty);
@@ -241,10 +255,21 @@ impl Policy {
 
     /// Records a client request.
     pub fn access(&mut self, time: Duration, access: &Access, placement: &dyn Placement) {
+        self.access_routed(time, access, placement, |_, _| ());
+    }
+
+    /// Like [`access`](Self::access), and passes the source of each destaged chunk to `routed`.
+    pub(crate) fn access_routed(
+        &mut self,
+        time: Duration,
+        access: &Access,
+        placement: &dyn Placement,
+        mut routed: impl FnMut(ChunkId, Source),
+    ) {
         let now = ticks(time);
         let segment = access.segment;
         let fastest = self.tiers.fastest();
-        let capacity = self.tiers.0[fastest].map_or(0, |room| room.capacity);
+        let capacity = self.fast_capacity();
         let is_tiered = fastest < self.tiers.slowest();
         let seen = self.streams.observe(time, access, self.delay, capacity);
         let id = |chunk: u64| Some(ChunkId { segment, chunk: chunk.try_into().ok()? });
@@ -272,31 +297,18 @@ impl Policy {
                 heat.set(ON_TRIAL, is_open);
             }
             let (heat, Some(tier)) = (*heat, heat.tier()) else { continue };
-            self.accesses[tier] += 1;
-            if !is_tiered {
-                continue;
-            }
-            if !access.is_read {
+            let mut source = Source::Chunk;
+            if is_tiered && access.is_read {
+                source = self.read(time, access, id, heat, placement);
+            } else if is_tiered {
+                self.write_pieces(access, id);
                 // Writes are acknowledged from the journal, so no request waits for this promotion.
                 if heat.is_frequent(now) && !self.waits.is_contended(time) {
                     self.enqueue(id, Claim::Frequency);
                 }
-                continue;
             }
-            let is_slow = tier == self.tiers.slowest() && !placement.is_buffered(id);
-            self.time_read(time, access, id, is_slow);
-            self.shadows.access(
-                id,
-                heat.accesses(now),
-                time,
-                self.delay,
-                capacity,
-                self.waits.move_cost(),
-            );
-            if tier > fastest && !heat.is(MOVING) {
-                self.missed(time, id, heat);
-            }
-            self.guess_after(id, now, placement);
+            self.accesses[if source == Source::Pieces { fastest } else { tier }] += 1;
+            routed(id, source);
         }
         if !is_tiered {
             return;
@@ -319,6 +331,43 @@ impl Policy {
         }
     }
 
+    /// Reacts to a read of a destaged chunk, and returns its source.
+    fn read(
+        &mut self,
+        time: Duration,
+        access: &Access,
+        id: ChunkId,
+        heat: Heat,
+        placement: &dyn Placement,
+    ) -> Source {
+        let now = ticks(time);
+        let is_slow = heat.tier() == Some(self.tiers.slowest()) && !placement.is_buffered(id);
+        let source = self.read_pieces(time, access, id, is_slow);
+        match &source {
+            Source::Chunk => self.time_read(time, access.part(id.chunk), id, is_slow),
+            Source::Fill(run) => self.time_read(time, run.extent(), id, is_slow),
+            Source::Pieces => {}
+        }
+        let capacity = self.fast_capacity();
+        let move_cost = self.waits.move_cost();
+        let lfu_wait =
+            self.shadows.access(id, heat.accesses(now), time, self.delay, capacity, move_cost);
+        if let Some(pieces) = &mut self.pieces {
+            pieces.compare(lfu_wait);
+        }
+        if source != Source::Pieces && !self.is_left_to_pieces(id, heat) {
+            if heat.tier() > Some(self.tiers.fastest()) && !heat.is(MOVING) {
+                self.missed(time, id, heat);
+            }
+            self.guess_after(id, now, placement);
+        }
+        source
+    }
+
+    fn fast_capacity(&self) -> u64 {
+        self.tiers.0[self.tiers.fastest()].map_or(0, |room| room.capacity)
+    }
+
     fn promotes_on_miss(&self, volume: &Volume) -> bool {
         let payback = if volume.payback.is_new() { self.payback } else { volume.payback };
         payback.pays() && !self.shadows.frequency_leads
@@ -327,9 +376,9 @@ impl Policy {
 
     fn missed(&mut self, time: Duration, id: ChunkId, heat: Heat) {
         let pays = self.volumes.get(&id.segment.0).is_some_and(|own| self.promotes_on_miss(own));
-        let Some(volume) = self.volumes.get_mut(&id.segment.0) else { return };
         let fastest = self.tiers.fastest();
-        let has_room = self.tiers.0[fastest].is_some_and(|room| room.spare > 0);
+        let has_room = self.spare(fastest) > self.reserved(fastest);
+        let Some(volume) = self.volumes.get_mut(&id.segment.0) else { return };
         let victims = self.found.victims.get(&Pool::Tier(fastest)).filter(|_| !has_room);
         let rival = victims.and_then(|victims| {
             victims.get(self.trials.begun % victims.len().clamp(1, RIVALS)).copied()
@@ -431,6 +480,9 @@ impl Policy {
         heat.set(EVACUATE, false);
         if ended.to < ended.from {
             self.delay = (self.delay * 7 + took) / 8;
+        }
+        if let Some(pieces) = &mut self.pieces {
+            pieces.chunk_moved(ended.chunk, ended.to == self.tiers.slowest());
         }
         if ended.to == self.tiers.fastest() {
             self.list_victim(ended.chunk, false);

@@ -1,6 +1,6 @@
 //! Chooses the next move.
 //!
-//! In order of precedence: demotions that restore free space or a quota, moves that a rule or a drain requires,
+//! In order of precedence: demotions that restore free space, the share of pieces or a quota, moves that a rule or a drain requires,
 //! promotions of misses and read-ahead, guesses, and promotions of chunks that are below the tier of their class.
 
 use std::time::Duration;
@@ -96,6 +96,13 @@ impl Policy {
                 return Some(demotion);
             }
         }
+        let fastest = self.tiers.fastest();
+        if self.spare(fastest) < self.reserved(fastest)
+            && let Some(victim) = self.victim(Pool::Tier(fastest), now)
+            && let Some(demotion) = self.demotion(victim, now)
+        {
+            return Some(demotion);
+        }
         while let Some(&id) = self.over_quota.last() {
             if self.volumes.get(&id).and_then(Volume::quota_room).is_some_and(|room| room < 0)
                 && let Some(victim) = self.victim(Pool::Quota(id), now)
@@ -141,9 +148,13 @@ impl Policy {
         if claim != Claim::Pin && (self.drain_only || !is_free) || self.tiers.0[to]?.is_full {
             return None;
         }
+        if claim != Claim::Pin && self.is_left_to_pieces(id, heat) {
+            return None;
+        }
+        let reserved = if claim == Claim::Pin { 0 } else { self.reserved(to) };
         let promotion = Move { chunk: id, from, to };
         let at_quota = to == self.tiers.fastest() && volume.quota_room().is_some_and(|r| r <= 0);
-        if !at_quota && self.spare(to) > 0 {
+        if !at_quota && self.spare(to) > reserved {
             return Some((promotion, None));
         }
         let pool = if at_quota { Pool::Quota(id.segment.0) } else { Pool::Tier(to) };
@@ -219,10 +230,12 @@ impl Policy {
     }
 
     pub(super) fn ranking(&self) -> Ranking {
-        Ranking { by_recency: self.shadows.recency_leads, delay_seconds: self.delay.as_secs_f32() }
+        // The shadows know nothing of guesses. By frequency, each guess would evict the chunk that its reader has just reached.
+        let by_recency = self.shadows.recency_leads || self.predictor.leads();
+        Ranking { by_recency, delay_seconds: self.delay.as_secs_f32() }
     }
 
-    fn spare(&self, tier: usize) -> u64 {
+    pub(super) fn spare(&self, tier: usize) -> u64 {
         self.tiers.0[tier].map_or(0, |room| room.spare)
     }
 }

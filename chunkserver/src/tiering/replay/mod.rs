@@ -7,6 +7,7 @@
 //! accesses, but cost the slow tier nothing, because a server acknowledges them from its journal.
 
 mod baselines;
+mod hybrid;
 mod pieces;
 mod production;
 mod tier;
@@ -16,6 +17,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{Access, CHUNK_BYTES, ChunkId, Rule, streams::Streams};
 use crate::arm::{Arm, Speed};
 use baselines::{Oracle, Reactive, Static};
+use hybrid::Hybrid;
 use pieces::Pieces;
 use production::Production;
 use tier::{FastTier, Served};
@@ -142,6 +144,54 @@ trait Contender {
     fn act(&mut self, now: Duration, tier: &mut FastTier<'_>);
 }
 
+/// A trace with its chunks numbered.
+struct Trace<'a> {
+    requests: &'a [Request],
+    setup: Setup,
+    /// The chunks that requests or read-ahead reach, sorted.
+    ids: Vec<ChunkId>,
+    /// The index in `ids` of each chunk of each request.
+    accesses: Vec<usize>,
+    /// The number of chunks that requests reach.
+    touched: usize,
+    /// The number of chunks that fit the fast tier.
+    capacity: usize,
+}
+
+impl<'a> Trace<'a> {
+    fn new(requests: &'a [Request], setup: Setup) -> Self {
+        // The lists have one entry per access, and spare capacity would double the memory of a large trace.
+        let count = requests.iter().map(|request| request.chunks().count()).sum();
+        let mut ids: Vec<ChunkId> = Vec::with_capacity(count);
+        ids.extend(requests.iter().flat_map(Request::chunks));
+        ids.sort_unstable();
+        ids.dedup();
+        ids.shrink_to_fit();
+        let touched = ids.len();
+        let capacity = ((touched as f64 * setup.fast_share).ceil() as usize).min(touched);
+        add_read_ahead(&mut ids, requests, setup.delay, capacity);
+        let index = |id: ChunkId| ids.partition_point(|other| *other < id);
+        let mut accesses = Vec::with_capacity(count);
+        accesses.extend(requests.iter().flat_map(Request::chunks).map(index));
+        Self { requests, setup, ids, accesses, touched, capacity }
+    }
+
+    fn production(&self, no_prediction: bool) -> Production<'_> {
+        let rule = Rule { no_prediction, ..Rule::default() };
+        Production::new(&self.ids, self.capacity, self.setup.delay, rule)
+    }
+
+    fn score(
+        &self,
+        name: &'static str,
+        contender: &mut dyn Contender,
+        progress: &dyn Fn(f64),
+    ) -> Score {
+        let mut tier = FastTier::new(&self.ids, self.capacity, self.setup, name != NO_KEPT_COPY);
+        run(name, self.requests, &self.accesses, contender, &mut tier, progress)
+    }
+}
+
 /// Replays `requests`, which must be in time order.
 pub fn replay(requests: &[Request], setup: Setup) -> Outcome {
     replay_with_progress(requests, setup, &|_| ())
@@ -149,45 +199,40 @@ pub fn replay(requests: &[Request], setup: Setup) -> Outcome {
 
 /// Like [`replay`], and passes the fraction completed to `progress`.
 pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> Outcome {
-    // The lists have one entry per access, and spare capacity would double the memory of a large trace.
-    let count = requests.iter().map(|request| request.chunks().count()).sum();
-    let mut ids: Vec<ChunkId> = Vec::with_capacity(count);
-    ids.extend(requests.iter().flat_map(Request::chunks));
-    ids.sort_unstable();
-    ids.dedup();
-    ids.shrink_to_fit();
-    let touched = ids.len();
-    let capacity = ((touched as f64 * setup.fast_share).ceil() as usize).min(touched);
-    add_read_ahead(&mut ids, requests, setup.delay, capacity);
-    let index = |id: ChunkId| ids.partition_point(|other| *other < id);
-    let mut accesses = Vec::with_capacity(count);
-    accesses.extend(requests.iter().flat_map(Request::chunks).map(index));
+    let trace = Trace::new(requests, setup);
+    let chunks = trace.ids.len();
     // Each policy covers `share` of the progress.
     let mut done = 0.0;
     let mut score = |name, share: f64, contender: &mut dyn Contender| {
-        let mut tier = FastTier::new(&ids, capacity, setup, name != NO_KEPT_COPY);
-        let report = |part: f64| progress(done + share * part);
-        let score = run(name, requests, &accesses, contender, &mut tier, &report);
+        let score = trace.score(name, contender, &|part| progress(done + share * part));
         done += share;
         score
     };
-    let production = |no_prediction| {
-        Production::new(&ids, capacity, setup.delay, Rule { no_prediction, ..Rule::default() })
-    };
     // Separate statements free each policy's memory before the next one runs.
-    let mut scores = vec![score("tidewater", 0.3, &mut production(false))];
+    let mut scores = vec![score("tidewater", 0.3, &mut trace.production(false))];
     scores.push(score("static", 0.05, &mut Static));
-    scores.push(score("lru", 0.05, &mut Reactive::lru(ids.len())));
-    scores.push(score("lfu", 0.05, &mut Reactive::lfu(ids.len())));
+    scores.push(score("lru", 0.05, &mut Reactive::lru(chunks)));
+    scores.push(score("lfu", 0.05, &mut Reactive::lfu(chunks)));
     scores.push(score(
         "oracle",
         0.05,
-        &mut Oracle::new(requests, &accesses, ids.len(), setup.delay),
+        &mut Oracle::new(requests, &trace.accesses, chunks, setup.delay),
     ));
-    scores.push(score("no-prediction", 0.25, &mut production(true)));
-    scores.push(score(NO_KEPT_COPY, 0.25, &mut production(true)));
+    scores.push(score("no-prediction", 0.25, &mut trace.production(true)));
+    scores.push(score(NO_KEPT_COPY, 0.25, &mut trace.production(true)));
     let bytes = |chunks: usize| chunks as u64 * CHUNK_BYTES;
-    Outcome { data_bytes: bytes(touched), fast_bytes: bytes(capacity), scores }
+    Outcome { data_bytes: bytes(trace.touched), fast_bytes: bytes(trace.capacity), scores }
+}
+
+/// Scores the production policy with 64 KiB pieces beside its chunks, which servers do not implement, as `hybrid` and
+/// `hybrid-no-prediction`. Passes the fraction completed to `progress`.
+pub fn replay_hybrid(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> [Score; 2] {
+    let trace = Trace::new(requests, setup);
+    let score = |name, no_prediction, done: f64| {
+        let mut hybrid = Hybrid::new(trace.production(no_prediction), trace.capacity);
+        trace.score(name, &mut hybrid, &|part| progress(done + part / 2.0))
+    };
+    [score("hybrid", false, 0.0), score("hybrid-no-prediction", true, 0.5)]
 }
 
 /// Scores a cache of 256 KiB pieces with `fast_bytes` of flash, which servers do not implement. Its ratios count

@@ -6,7 +6,11 @@ use std::{
 };
 
 use super::{
-    super::{CHUNK_BYTES, ChunkId, prediction::Predictor, streams::Streams},
+    super::{
+        CHUNK_BYTES, ChunkId,
+        prediction::{Predictor, Terms},
+        streams::Streams,
+    },
     Contender, FastTier, Request, SEGMENT_CHUNKS,
     tier::Served,
 };
@@ -81,7 +85,9 @@ impl Contender for Pieces {
             served.fast += usize::from(ready <= now);
             served.done = served.done.max(ready);
             let is_slow = |id| !self.residents.contains_key(&id);
-            for id in self.predictor.read(id, is_miss, SEGMENT_PIECES as usize, 0.0, is_slow) {
+            for id in
+                self.predictor.read(id, is_miss, SEGMENT_PIECES as usize, Terms::FREE, is_slow)
+            {
                 if self.residents.contains_key(&id) {
                     self.load(id, now, tier);
                 } else if !self.guesses.contains(&id) {

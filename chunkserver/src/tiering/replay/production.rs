@@ -3,7 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use super::{
-    super::{ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, Timing, fit},
+    super::{
+        Access, ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, Timing, fit,
+        pieces::Source,
+    },
     Contender, FastTier, Request, TICK,
 };
 use crate::arm::Speed;
@@ -46,7 +49,7 @@ impl Placement for Initial<'_> {
 }
 
 pub(super) struct Production<'a> {
-    policy: Policy,
+    pub(super) policy: Policy,
     initial: Initial<'a>,
     capacity: u64,
     /// Promotions in flight, with the times at which they end and began.
@@ -89,7 +92,7 @@ impl<'a> Production<'a> {
         }
     }
 
-    fn update(&mut self, now: Duration, tier: &FastTier<'_>) {
+    pub(super) fn update(&mut self, now: Duration, tier: &FastTier<'_>) {
         while let Some((end, began, ended)) = self.moving.pop_front_if(|(end, ..)| *end <= now) {
             self.policy.finished(ended, true, end.saturating_sub(began));
         }
@@ -101,13 +104,21 @@ impl<'a> Production<'a> {
     fn index(&self, id: ChunkId) -> usize {
         self.initial.ids.partition_point(|other| *other < id)
     }
-}
 
-impl Contender for Production<'_> {
-    fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier<'_>) {
+    /// Passes a request to the policy, and the source of each of its chunks to `routed`.
+    pub(super) fn record(
+        &mut self,
+        request: &Request,
+        tier: &FastTier<'_>,
+        mut routed: impl FnMut(&Access, ChunkId, Source),
+    ) {
         let now = request.time();
         self.update(now, tier);
-        request.accesses().for_each(|access| self.policy.access(now, &access, &self.initial));
+        for access in request.accesses() {
+            self.policy.access_routed(now, &access, &self.initial, |id, source| {
+                routed(&access, id, source);
+            });
+        }
         self.unsurveyed += 1;
         self.is_idle = false;
         if now >= self.tick_due && self.unsurveyed >= REQUESTS_PER_TICK {
@@ -119,6 +130,12 @@ impl Contender for Production<'_> {
             self.fit_due = now + FIT_PERIOD;
             self.policy.set_classes(fit(self.policy.samples().to_vec()));
         }
+    }
+}
+
+impl Contender for Production<'_> {
+    fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier<'_>) {
+        self.record(request, tier, |_, _, _| ());
     }
 
     fn act(&mut self, now: Duration, tier: &mut FastTier<'_>) {

@@ -74,18 +74,29 @@ impl<'a> FastTier<'a> {
 
     /// Serves a request for these chunks. A read waits for those on the slow tier.
     pub(super) fn serve(&mut self, request: &Request, chunks: &[usize]) -> Served {
-        let now = request.time();
-        let mut served = Served { parts: chunks.len(), fast: 0, done: now };
-        for (&chunk, (at, bytes)) in chunks.iter().zip(request.parts()) {
-            self.chunks[chunk].is_unused = false;
-            self.chunks[chunk].is_kept &= request.is_read;
-            if self.serves(chunk, now) {
-                served.fast += 1;
-            } else if request.is_read {
-                served.done = self.arm.serve(Speed::HDD, now, at, bytes);
-            }
+        let mut served = Served { parts: chunks.len(), fast: 0, done: request.time() };
+        for (&chunk, part) in chunks.iter().zip(request.parts()) {
+            self.serve_part(request, chunk, part, &mut served);
         }
         served
+    }
+
+    /// Serves the request's part in one chunk, and adds the outcome to `served`.
+    pub(super) fn serve_part(
+        &mut self,
+        request: &Request,
+        chunk: usize,
+        (at, bytes): (u64, u64),
+        served: &mut Served,
+    ) {
+        let now = request.time();
+        self.chunks[chunk].is_unused = false;
+        self.chunks[chunk].is_kept &= request.is_read;
+        if self.serves(chunk, now) {
+            served.fast += 1;
+        } else if request.is_read {
+            served.done = self.arm.serve(Speed::HDD, now, at, bytes);
+        }
     }
 
     pub(super) fn allows_move(&mut self, now: Duration) -> bool {
@@ -105,6 +116,14 @@ impl<'a> FastTier<'a> {
         self.chunks[chunk].is_unused = true;
         self.chunks[chunk].is_kept = self.keeps_copies;
         ready
+    }
+
+    /// Starts a load of pieces, with the budget and the delay of a promotion. Returns the time at which it ends.
+    pub(super) fn load(&mut self, now: Duration, at: u64, bytes: u64) -> Duration {
+        self.budget.charge_bytes(bytes);
+        let end = self.copy(now, at, bytes);
+        self.queued.push_back(end);
+        end.max(now + self.setup.delay)
     }
 
     pub(super) fn place(&mut self, chunk: usize, ready: Duration) {

@@ -3,7 +3,10 @@
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
-use crate::tiering::history::{ENTRIES_MAX, History};
+use crate::tiering::{
+    history::{ENTRIES_MAX, History},
+    prediction::{Predictor, Terms},
+};
 
 const CHUNKS: u64 = 200;
 
@@ -74,6 +77,30 @@ fn uniform_random_reads_cause_no_speculative_promotion() {
     let order: Vec<_> = (0..5_000).map(|_| random.random_range(0..CHUNKS)).collect();
     slow_reads(&mut model, &order);
     assert_eq!(model.policy.benefit(1).promotions, 0);
+}
+
+#[test]
+fn correct_guesses_are_suspended_while_they_save_nothing_and_then_resume() {
+    let mut predictor = Predictor::default();
+    predictor.miss_cost = STEP;
+    // Follows every guess, each of which delays a read. Returns the number of guesses.
+    let mut play = |passes: usize, delay: Duration| {
+        let before = predictor.benefit(1).promotions;
+        for chunk in shuffled(1).repeat(passes) {
+            let is_miss = !predictor.is_unread(id(1, chunk));
+            for guess in predictor.read(id(1, chunk), is_miss, 1_024, Terms::FREE, |_| true) {
+                if !predictor.is_unread(guess) {
+                    predictor.promoted(guess);
+                    predictor.delayed(1, delay);
+                }
+            }
+        }
+        predictor.benefit(1).promotions - before
+    };
+    let futile = play(30, STEP);
+    assert!((1..400).contains(&futile), "{futile} guesses in 6,000 reads");
+    play(30, Duration::ZERO);
+    assert_eq!(play(1, Duration::ZERO), CHUNKS);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Moves on a disk with one arm, where they delay reads.
 
-use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
 use crate::{
@@ -8,10 +8,14 @@ use crate::{
     tiering::replay::{Score, replay_pieces},
 };
 
-const SETUP: Setup =
+pub(super) const SETUP: Setup =
     Setup { fast_share: 0.1, delay: Duration::from_millis(20), bytes_per_second: 64 << 20 };
 
-fn reads(chunks: impl IntoIterator<Item = u64>, bytes: u32, gap_us: u64) -> Vec<Request> {
+pub(super) fn reads(
+    chunks: impl IntoIterator<Item = u64>,
+    bytes: u32,
+    gap_us: u64,
+) -> Vec<Request> {
     let read = |(number, chunk): (u64, u64)| Request {
         time_us: number * gap_us,
         offset: chunk * CHUNK_BYTES,
@@ -23,13 +27,13 @@ fn reads(chunks: impl IntoIterator<Item = u64>, bytes: u32, gap_us: u64) -> Vec<
 }
 
 /// Eight passes over 200 chunks in one scattered order.
-fn passes() -> Vec<u64> {
+pub(super) fn passes() -> Vec<u64> {
     let mut order: Vec<_> = (0..200).collect();
     order.shuffle(&mut StdRng::seed_from_u64(1));
     order.repeat(8)
 }
 
-fn scores<const N: usize>(requests: &[Request], names: [&str; N]) -> [Score; N] {
+pub(super) fn scores<const N: usize>(requests: &[Request], names: [&str; N]) -> [Score; N] {
     let scores = replay(requests, SETUP).scores;
     names.map(|name| *scores.iter().find(|score| score.name == name).unwrap())
 }
@@ -51,6 +55,33 @@ fn predicted_chunks_are_prefetched_only_if_the_reader_leaves_idle_time() {
     assert!(10 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
     let [with, without] = compared(0);
     assert_eq!((with.mean_wait, with.bytes_moved), (without.mean_wait, without.bytes_moved));
+}
+
+#[test]
+fn guesses_that_come_true_by_chance_are_rarely_followed() {
+    let mut random = StdRng::seed_from_u64(1);
+    // The cold chunks only size the flash, at half of the hot ones.
+    let chunks = (40..200).chain((0..10_000).map(|_| random.random_range(0..40)));
+    let [with, without] = scores(&reads(chunks, 4_096, 30_000), ["tidewater", "no-prediction"]);
+    // About 5,000 reads miss.
+    assert!(with.bytes_moved < without.bytes_moved + 50 * CHUNK_BYTES, "{with:?} {without:?}");
+}
+
+#[test]
+fn a_guess_does_not_evict_the_chunk_that_its_reader_has_just_reached() {
+    let mut model = Model::new([20, 0, 999], 200);
+    let mut evicted = 0;
+    for (number, pair) in passes().windows(2).enumerate() {
+        // Half of the chunks are read twice at once, which makes them more frequent without favouring recency.
+        let offset = pair[1] * CHUNK_BYTES;
+        if pair[1] % 2 == 0 {
+            let read = Access { segment: (1, 0), offset, bytes: BLOCK, is_read: true };
+            model.policy.access(model.now, &read, &model.chunks);
+        }
+        model.access(1, offset, BLOCK, true);
+        evicted += usize::from(number >= 1_400 && model.chunks.tier(id(1, pair[0])) != Some(0));
+    }
+    assert!(evicted < 20, "{evicted} of 200 chunks");
 }
 
 #[test]
@@ -89,9 +120,13 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
     };
     let free = saved(false);
     let charged = saved(true);
-    assert!(free.early_reads > 500 && charged.early_reads > 500, "{free:?} {charged:?}");
+    // Guesses that save nothing are soon suspended.
+    assert!(
+        free.early_reads > 500 && (10..100).contains(&charged.early_reads),
+        "{free:?} {charged:?}"
+    );
     assert_eq!(free.saved, Speed::HDD.seek * free.early_reads as u32);
-    assert!(charged.saved < free.saved / 10, "{charged:?}");
+    assert!(charged.saved < Speed::HDD.seek * charged.early_reads as u32 / 10, "{charged:?}");
 }
 
 #[test]

@@ -1,0 +1,325 @@
+//! Chooses the *pieces* on the fastest tier: clean copies of small parts of slow chunks. See ADR 0031.
+//!
+//! A read that misses fills its pieces, and a write drops them. Only the replay enables pieces; the store has none.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `run` | the addresses of pieces |
+//! | `cache` | the resident pieces, and their order of eviction |
+//! | `counts` | how often each piece has been read, whether resident or not |
+//! | `neighbours` | which nearby pieces are worth reading with a miss |
+//! | `guesses` | which distant pieces are read next |
+//! | `share` | the division of the tier between pieces and chunks |
+//! | `contest` | whether the load gains from pieces at all |
+
+mod cache;
+mod contest;
+mod counts;
+mod guesses;
+mod neighbours;
+mod run;
+mod share;
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use super::{ChunkId, SegmentKey, Timing};
+use cache::Cache;
+use contest::Contest;
+use guesses::Guesses;
+use neighbours::Neighbours;
+pub(crate) use run::{CHUNK_PIECES, PieceId, Run};
+use share::Share;
+
+/// Loads that may wait for the disk. The oldest is dropped.
+const LOADS_MAX: usize = 32;
+/// Weight of the newest sample in the share of hurried reads.
+const SAMPLE_WEIGHT: f32 = 1.0 / 32.0;
+
+/// Where a read gets its part of one chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The chunk's own device.
+    Chunk,
+    Pieces,
+    /// The slowest tier supplies this run, which then becomes pieces. Resident pieces have the rest of the part.
+    Fill(Run),
+}
+
+/// The circumstances of a read of one chunk.
+pub(super) struct Reader<'a> {
+    pub(super) time: Duration,
+    /// The time from the start of a load to its first hit.
+    pub(super) delay: Duration,
+    pub(super) bytes: u64,
+    /// Whether the slowest tier would serve the read without pieces.
+    pub(super) is_slow: bool,
+    pub(super) predicts: bool,
+    /// Whether a chunk is on the slowest tier, and not about to leave it.
+    pub(super) is_loadable: &'a dyn Fn(ChunkId) -> bool,
+}
+
+/// Pieces to read in the disk's idle time.
+#[derive(Debug, PartialEq, Eq)]
+enum Load {
+    Neighbours(Run),
+    Guess(PieceId),
+}
+
+/// The pieces of one shard.
+///
+/// While chunks lead the [`Contest`], the pieces are *inactive*: the store holds none, and the cache only simulates a
+/// whole tier of them, to notice when the load changes.
+#[derive(Debug)]
+pub(super) struct Pieces {
+    cache: Cache,
+    neighbours: Neighbours,
+    guesses: Guesses,
+    share: Share,
+    contest: Contest,
+    timing: Timing,
+    /// The slots of the fastest tier that chunks leave free.
+    room: u64,
+    loads: VecDeque<Load>,
+    /// Pieces that the store has yet to free.
+    dropped: BTreeSet<PieceId>,
+    /// The time of the latest read, if it wanted neighbours.
+    cold_at: Option<Duration>,
+    /// The share of such reads whose successor arrived before a load could have ended.
+    hurried: f32,
+    /// The wait of the latest read in misses, until the contest has counted it.
+    wait: Option<f32>,
+}
+
+impl Pieces {
+    pub(super) fn new(slots: u64, timing: Timing) -> Self {
+        Self {
+            cache: Cache::new(slots as usize * CHUNK_PIECES as usize),
+            neighbours: Neighbours::default(),
+            guesses: Guesses::new(timing.speed.seek + timing.latency),
+            share: Share::new(slots),
+            contest: Contest::new(slots),
+            timing,
+            room: 0,
+            loads: VecDeque::new(),
+            dropped: BTreeSet::new(),
+            cold_at: None,
+            hurried: 1.0,
+            wait: None,
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.contest.pieces_lead()
+    }
+
+    /// The slots to which pieces are entitled. They also use any others that are free.
+    pub(super) fn slots(&self) -> u64 {
+        if self.is_active() { self.share.slots() } else { 0 }
+    }
+
+    pub(super) fn set_room(&mut self, slots: u64) {
+        self.room = slots;
+        self.evict_excess();
+    }
+
+    /// Records a read, and returns its source.
+    pub(super) fn read(&mut self, run: &Run, reader: &Reader<'_>) -> Source {
+        if let Some(cold_at) = self.cold_at.take_if(|at| *at < reader.time) {
+            let is_hurried = reader.time < cold_at + reader.delay;
+            self.hurried += SAMPLE_WEIGHT * (f32::from(is_hurried) - self.hurried);
+        }
+        self.neighbours.read(run);
+        self.wait = Some(0.0);
+        if self.is_active() && !reader.is_slow {
+            return Source::Chunk;
+        }
+        let source = self.choose_source(run, reader);
+        if self.is_active() && reader.predicts {
+            self.guess_after(run, reader);
+        }
+        match &source {
+            Source::Pieces => {}
+            Source::Chunk => self.wait = Some(1.0),
+            Source::Fill(fill) => {
+                let time = |bytes| self.timing.speed.random(bytes) + self.timing.latency;
+                let miss = time(reader.bytes).max(Duration::from_nanos(1));
+                self.wait = Some(time(fill.extent().1).div_duration_f32(miss));
+                self.insert(fill);
+            }
+        }
+        run.ids().for_each(|id| self.cache.read(id));
+        self.evict_excess();
+        if self.is_active() { source } else { Source::Chunk }
+    }
+
+    /// Also queues the neighbours that the read does not fill itself.
+    fn choose_source(&mut self, run: &Run, reader: &Reader<'_>) -> Source {
+        // A reader that would overtake a load gets its neighbours with the miss, and waits for their transfer.
+        let is_hurried = self.hurried > 0.5 || !self.is_active();
+        let missing = self.cache.missing(run);
+        let mut wanted = run.clone();
+        if missing.is_some() || !is_hurried && run.ids().any(|id| self.cache.is_unread(id)) {
+            self.cold_at = Some(reader.time);
+            self.neighbours.begin_trial(run, &self.cache);
+            let window = self.neighbours.window(run, &self.cache);
+            let chunk = run.first().chunk();
+            if is_hurried {
+                wanted = Run::within(chunk, window);
+            } else {
+                // The pieces ahead go first, because the disk reaches them without a seek.
+                let next = ChunkId { chunk: chunk.chunk.saturating_add(1), ..chunk };
+                self.queue(Load::Neighbours(Run::within(chunk, run.pieces.end..window.end)));
+                self.queue(Load::Neighbours(Run::within(next, run.pieces.end..window.end)));
+                self.queue(Load::Neighbours(Run::within(chunk, window.start..run.pieces.start)));
+            }
+        }
+        if run.ids().any(|id| self.cache.is_loading(id)) {
+            return Source::Chunk;
+        }
+        let Some(missing) = missing else { return Source::Pieces };
+        self.share.missed(missing.first());
+        Source::Fill(self.cache.missing(&wanted).unwrap_or(missing))
+    }
+
+    fn guess_after(&mut self, run: &Run, reader: &Reader<'_>) {
+        let cache = &self.cache;
+        let missed = run.ids().find(|&id| !cache.contains(id) || cache.is_loading(id));
+        let is_absent = |id| !cache.contains(id) && (reader.is_loadable)(id.chunk());
+        for id in self.guesses.read(reader.time, run, missed, is_absent) {
+            if self.cache.contains(id) {
+                self.cache.refresh(id);
+            } else if (reader.is_loadable)(id.chunk()) {
+                self.queue(Load::Guess(id));
+            }
+        }
+    }
+
+    /// Compares the wait of the latest read with its wait in a tier of the most frequently read chunks.
+    pub(super) fn compare(&mut self, lfu_wait: Option<f32>) {
+        let Some((wait, lfu_wait)) = self.wait.take().zip(lfu_wait) else { return };
+        if !self.contest.record(lfu_wait - wait) {
+            return;
+        }
+        self.loads.clear();
+        for id in self.cache.ids(..) {
+            if self.is_active() {
+                // The store does not have the simulated pieces.
+                self.cache.remove(id);
+            } else {
+                self.guesses.dropped(id);
+                self.dropped.insert(id);
+                self.cache.loaded(id);
+            }
+        }
+    }
+
+    /// Drops the pieces that a write touches.
+    pub(super) fn write(&mut self, run: &Run, is_slow: bool) {
+        run.ids().for_each(|id| self.remove(id));
+        if is_slow {
+            self.share.chunk_wanted(run.first().chunk());
+        }
+    }
+
+    pub(super) fn chunk_moved(&mut self, chunk: ChunkId, is_slow: bool) {
+        if is_slow {
+            self.share.chunk_wanted(chunk);
+        } else if self.is_active() {
+            Run::of_chunk(chunk).ids().for_each(|id| self.remove(id));
+        }
+    }
+
+    pub(super) fn remove_segment(&mut self, segment: SegmentKey) {
+        let id = |piece| PieceId { segment, piece };
+        for id in self.cache.ids(id(0)..=id(u32::MAX)) {
+            self.remove(id);
+        }
+        self.guesses.remove_segment(segment);
+    }
+
+    pub(super) fn remove_volume(&mut self, volume: u64) {
+        self.guesses.remove_volume(volume);
+    }
+
+    fn queue(&mut self, load: Load) {
+        let is_empty = matches!(&load, Load::Neighbours(run) if run.pieces.is_empty());
+        if is_empty || self.loads.contains(&load) {
+            return;
+        }
+        if self.loads.len() == LOADS_MAX {
+            self.loads.pop_front();
+        }
+        self.loads.push_back(load);
+    }
+
+    pub(super) fn has_loads(&self) -> bool {
+        !self.loads.is_empty()
+    }
+
+    pub(super) fn next_load(
+        &mut self,
+        time: Duration,
+        is_loadable: &dyn Fn(ChunkId) -> bool,
+    ) -> Option<Run> {
+        while let Some(load) = self.loads.pop_front() {
+            let wanted = match &load {
+                Load::Neighbours(run) => run.clone(),
+                Load::Guess(id) if self.cache.contains(*id) => continue,
+                Load::Guess(id) => {
+                    let run = Run { segment: id.segment, pieces: id.piece..id.piece + 1 };
+                    Run::within(id.chunk(), self.neighbours.window(&run, &self.cache))
+                }
+            };
+            let missing = self.cache.missing(&wanted);
+            let Some(run) = missing.filter(|run| is_loadable(run.first().chunk())) else {
+                continue;
+            };
+            if let Load::Guess(id) = load {
+                self.guesses.followed(id, time + self.timing.speed.random(run.extent().1));
+            }
+            self.insert(&run);
+            self.evict_excess();
+            return Some(run);
+        }
+        None
+    }
+
+    pub(super) fn loaded(&mut self, id: PieceId) {
+        self.cache.loaded(id);
+    }
+
+    pub(super) fn take_dropped(&mut self) -> BTreeSet<PieceId> {
+        std::mem::take(&mut self.dropped)
+    }
+
+    fn insert(&mut self, run: &Run) {
+        for id in run.ids() {
+            self.cache.insert(id);
+            if self.is_active() {
+                // An earlier part of the same request may have evicted the piece.
+                self.dropped.remove(&id);
+            } else {
+                self.cache.loaded(id);
+            }
+        }
+    }
+
+    fn evict_excess(&mut self) {
+        let room =
+            if self.is_active() { self.room as usize * CHUNK_PIECES as usize } else { usize::MAX };
+        while let Some(victim) = self.cache.victim(room) {
+            self.remove(victim);
+            self.share.piece_evicted(victim);
+        }
+    }
+
+    fn remove(&mut self, id: PieceId) {
+        if self.cache.remove(id) && self.is_active() {
+            self.guesses.dropped(id);
+            self.dropped.insert(id);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Divides the fastest tier between pieces and chunks, by the misses that more space would have saved each of them.
+//!
+//! Each side has a *ghost list* of the data that it most recently lacked the space for. Both lists stand for the same number
+//! of bytes, so the boundary rests where a further slot is worth as much to either side.
+
+use std::collections::BTreeMap;
+
+use super::{CHUNK_PIECES, ChunkId, PieceId};
+
+/// A ghost list stands for one in this many slots of the tier.
+const SLOTS_PER_GHOST: u64 = 8;
+/// The distance by which one miss moves the boundary.
+const STEP_SLOTS: f64 = 0.25;
+/// Each side keeps this share, so that a new stream or a new scattered reader finds space at once.
+const SHARE_MIN: f64 = 0.03;
+
+/// The newest of a sequence of ids.
+#[derive(Debug)]
+struct Ghosts<Id> {
+    numbers: BTreeMap<Id, u64>,
+    by_number: BTreeMap<u64, Id>,
+    capacity: usize,
+}
+
+impl<Id: Copy + Ord> Ghosts<Id> {
+    fn new(capacity: usize) -> Self {
+        Self { numbers: BTreeMap::new(), by_number: BTreeMap::new(), capacity }
+    }
+
+    fn insert(&mut self, id: Id) {
+        self.remove(id);
+        let number = self.by_number.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        self.numbers.insert(id, number);
+        self.by_number.insert(number, id);
+        if self.numbers.len() > self.capacity
+            && let Some((_, oldest)) = self.by_number.pop_first()
+        {
+            self.numbers.remove(&oldest);
+        }
+    }
+
+    fn remove(&mut self, id: Id) -> bool {
+        self.numbers.remove(&id).and_then(|number| self.by_number.remove(&number)).is_some()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Share {
+    pieces: Ghosts<PieceId>,
+    chunks: Ghosts<ChunkId>,
+    /// The slots to which pieces are entitled.
+    target: f64,
+    slots: f64,
+}
+
+impl Share {
+    pub(super) fn new(slots: u64) -> Self {
+        let ghosts = slots.div_ceil(SLOTS_PER_GHOST) as usize;
+        let slots = slots as f64;
+        Self {
+            pieces: Ghosts::new(ghosts * CHUNK_PIECES as usize),
+            chunks: Ghosts::new(ghosts),
+            target: slots / 2.0,
+            slots,
+        }
+    }
+
+    /// The slots that promotions of chunks must leave to pieces.
+    pub(super) fn slots(&self) -> u64 {
+        self.target.ceil() as u64
+    }
+
+    pub(super) fn piece_evicted(&mut self, id: PieceId) {
+        self.pieces.insert(id);
+    }
+
+    /// Records a slow chunk that more space would have put on the fastest tier.
+    pub(super) fn chunk_wanted(&mut self, id: ChunkId) {
+        self.chunks.insert(id);
+    }
+
+    /// Moves the boundary in favour of the side that could have prevented a miss.
+    pub(super) fn missed(&mut self, id: PieceId) {
+        let for_pieces = f64::from(self.pieces.remove(id));
+        let for_chunks = f64::from(self.chunks.remove(id.chunk()));
+        let least = self.slots * SHARE_MIN;
+        self.target =
+            (self.target + STEP_SLOTS * (for_pieces - for_chunks)).clamp(least, self.slots - least);
+    }
+}
