@@ -99,6 +99,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (name, attribute) in STORED {
         config.type_attribute(name, attribute);
     }
+    // `Action` and `Reply` contain these messages.
+    for name in [".tidewater.v1.LocateRequest", ".tidewater.v1.LocateReply"] {
+        config.type_attribute(name, "#[derive(Eq)]");
+    }
     config.bytes(["."]).service_generator(Box::new(Services)).compile_fds(files)?;
     println!("cargo:rerun-if-changed=proto");
     Ok(())

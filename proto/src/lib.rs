@@ -39,11 +39,15 @@ pub mod ids;
 pub mod inherited;
 pub mod limits;
 pub mod lineage;
+#[doc(hidden)]
+pub mod locations;
 pub mod net;
 #[doc(hidden)]
 pub mod numeric;
 #[doc(hidden)]
 pub mod protection;
+#[doc(hidden)]
+pub mod read_ring;
 pub mod reason;
 pub mod record;
 pub mod recovery;

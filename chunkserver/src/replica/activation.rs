@@ -316,7 +316,8 @@ impl<P: Clone> Replica<P> {
         }
         serving.set_aside(&aside);
         serving.coding.tail = self.replay_coded();
-        serving.inheritance = self.replay_inheritance(now);
+        serving.inheritance = self.replay_inheritance();
+        serving.client_lease = self.assumed_client_lease(now);
         self.role = Role::Serving(Box::new(serving));
         if token > self.token_durable {
             // The token was raised during activation. Persist it now, because no further record may arrive.

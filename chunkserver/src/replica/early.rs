@@ -40,6 +40,7 @@ impl<P> EarlyRequest<P> {
             | Action::Zero { .. }
             | Action::Flush { .. }
             | Action::ReadSnapshot { .. }
+            | Action::Locate(_)
             | Action::MapSnapshot { .. }
             | Action::Copy { .. }
             | Action::Extents { .. } => 0,

@@ -24,7 +24,7 @@ pub(crate) enum Mark {
     BlockMaps = 60,
     /// The write copies up inherited blocks. It is answered with `Differs` unless all of them are still inherited.
     CopiesUp = 59,
-    /// The reply to the read grants a lease on the inherited blocks.
+    /// The reply to the read grants a lease on inherited blocks or on locations.
     GrantsLease = 58,
 }
 

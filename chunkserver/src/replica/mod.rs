@@ -17,6 +17,7 @@ mod activation;
 mod allocation;
 mod applied;
 mod catchup;
+mod client_lease;
 mod coding;
 mod early;
 mod event;
@@ -45,7 +46,6 @@ use tidewater_proto::{
     },
     peer::{Envelope, FromPrimary, Past, PeerMessage, Refusal, Reply, Room, ToPrimary},
     record::{CopyReport, Durability, SegmentRecord},
-    snapshot::Origin,
 };
 
 use self::{
@@ -222,8 +222,6 @@ struct RecordView {
     is_recovering: bool,
     /// The newest snapshot that includes the segment.
     snapshot: Option<u64>,
-    /// The segment belongs or belonged to a clone.
-    has_origin: bool,
     /// The bases that `Code` entries may name, each with the epoch in which it was built.
     ready_bases: Vec<(BaseId, Epoch)>,
     route: tidewater_proto::record::Route,
@@ -247,7 +245,6 @@ impl From<&SegmentRecord> for RecordView {
             active: r.active,
             is_recovering: r.is_recovering(),
             snapshot: r.snapshots.live.last().copied(),
-            has_origin: r.snapshots.origin != Origin::Empty,
             ready_bases: ready.map(|base| (base.id, base.epoch)).collect(),
             route: r.into(),
         }

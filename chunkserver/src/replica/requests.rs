@@ -105,7 +105,7 @@ impl<P: Clone> Replica<P> {
         if id.has(Mark::GrantsLease)
             && let Role::Serving(serving) = &mut self.role
         {
-            serving.inheritance.grant_lease(now);
+            serving.client_lease.grant(now);
         }
         match action {
             Action::Read { extent } => self.read(now, id, ReadKind::Data(extent), extent, out),
@@ -114,7 +114,10 @@ impl<P: Clone> Replica<P> {
             }
             Action::Flush { acked } => self.flush(now, id, acked, out),
             // The shard translates these into reads and writes.
-            Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
+            Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. }
+            | Action::CopyUp { .. }
+            | Action::Locate(_) => {
                 out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
             }
             Action::Write { extent, data } => {

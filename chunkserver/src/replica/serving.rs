@@ -13,6 +13,7 @@ use super::{
     Effect, Reason, Replica, Role, Time, Timing,
     allocation::NewChunks,
     catchup::OutgoingTransfer,
+    client_lease::ClientLease,
     coding::Coding,
     flow::Flow,
     inheritance::Inheritance,
@@ -127,6 +128,7 @@ pub(super) struct Serving<P> {
     pub(super) new_chunks: NewChunks<P>,
     pub(super) coding: Coding<P>,
     pub(super) inheritance: Inheritance,
+    pub(super) client_lease: ClientLease,
     /// With `flush` durability, the highest sequence acknowledged to clients. It may be uncommitted.
     advertised: Sequence,
     /// Id of the most recently started transfer.
@@ -161,6 +163,7 @@ impl<P> Serving<P> {
             new_chunks: NewChunks::default(),
             coding: Coding::default(),
             inheritance: Inheritance::default(),
+            client_lease: ClientLease::default(),
             advertised: Sequence(0),
             copies: CopyId::NONE,
         }
@@ -308,7 +311,7 @@ impl<P: Clone> Replica<P> {
         if token > s.token {
             s.token = token;
             s.token_from = last;
-            s.inheritance.fence();
+            s.client_lease.fence();
             s.reported_at = None;
         }
         if token > self.token_durable && record_epoch == self.promised {
@@ -582,7 +585,7 @@ impl<P: Clone> Replica<P> {
         let ready = commit >= s.report_at() && durable >= s.token;
         let lately = s.reported_at.is_some_and(|at| now.since(at) < repeat);
         // The report of a new token lets its holder write, which would make a leased read stale.
-        let is_leased = s.inheritance.has_older_lease(now);
+        let is_leased = s.client_lease.has_older_lease(now);
         if !ready || is_leased || lately || shown == Some((s.epoch, s.token)) {
             return;
         }

@@ -247,7 +247,8 @@ async fn start(
     // are ready to serve.
     let dir = config.store.dir.clone();
     let run = environment.run;
-    if directory.identity.member.is_none() {
+    let is_new = directory.identity.member.is_none();
+    if is_new {
         runs::record(&dir, run)?;
         let joined = register(&*environment.control, &registration)
             .await
@@ -260,6 +261,9 @@ async fn start(
     registration.server = member.server.0;
     let identity = store::Identity { cluster: member.cluster.clone(), server: member.server };
     let store = Store::open(config.store.clone(), &identity)?;
+    if !is_new {
+        store.devices().iter().for_each(store::Device::assume_lease);
+    }
     // Recover all shards before starting any: a journal may refer to slots that other shards must not
     // allocate.
     let opened = ShardStore::open_all(&store, listeners.len());

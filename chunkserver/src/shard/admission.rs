@@ -128,6 +128,7 @@ pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {
         | Action::Zero { .. }
         | Action::Flush { .. }
         | Action::ReadSnapshot { .. }
+        | Action::Locate(_)
         | Action::MapSnapshot { .. }
         | Action::Copy { .. }
         | Action::Extents { .. } => 0,

@@ -18,7 +18,7 @@ use tidewater_proto::{
 
 use super::{
     ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
-    net::clients::fresh_chunks, sharing, snapshots,
+    locations::Locating, net::clients::fresh_chunks, sharing, snapshots,
 };
 use crate::replica::{Event, RequestId, Time};
 
@@ -70,6 +70,8 @@ pub(super) enum ShardEvent {
     Write(RequestId, Request<Payload>),
     /// Serves a read whose turn has come.
     Serve(RequestId, Request<Payload>),
+    /// Answers a `Locate` request that its replica has accepted.
+    Locate(RequestId, Box<Locating>),
     Sharing(sharing::Started),
     RefuseUnsequenced(ReplicaId),
     RefuseParked(ReplicaId),
@@ -179,6 +181,10 @@ impl Shard {
             }
             ShardEvent::SnapshotRead(segment, extent) => {
                 self.with_tiering(|t, cx| t.requested(cx, segment, &Action::Read { extent }));
+            }
+            ShardEvent::Locate(id, locating) => {
+                let reply = self.finish_locating(&locating);
+                self.reply(id, reply);
             }
             ShardEvent::AnnounceRoom => self.announce_room(),
             ShardEvent::Write(id, request) => self.admit_write(id, request),

@@ -91,7 +91,7 @@ impl Local {
     pub(super) fn welcome(&self, refused: Option<&'static str>) -> rpc::Welcome {
         rpc::Welcome {
             version: header::VERSION.into(),
-            features: 0,
+            features: header::FEATURE_LOCATE,
             server: self.server.0,
             run: self.run.0,
             refused: refused.unwrap_or_default().to_owned(),

@@ -23,6 +23,7 @@
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
 //! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
+//! | `locations` | leases and locations for clients that read a local replica directly |
 //! | `compat` | reads of partly inherited chunks for clients of earlier releases |
 //! | `tiering` | chunk heat and moves between devices |
 //! | `stream` | compression and deduplication of transferred chunks |
@@ -48,6 +49,7 @@ mod index_cache;
 mod inspect;
 mod last_copy;
 mod local;
+mod locations;
 mod net;
 mod outage;
 mod replicas;
@@ -256,6 +258,15 @@ pub struct ShardCounters {
     pub(crate) logs: stats::logs::LogReports,
     pub(crate) unreadable: verify::unreadable::UnreadableReport,
     pub(crate) destage_requests: destage_requests::DestageRequests,
+    pub(crate) direct_reads: std::sync::atomic::AtomicU64,
+}
+
+impl ShardCounters {
+    /// Those of the `reads` that local clients made directly from the devices.
+    #[doc(hidden)]
+    pub fn direct_reads(&self) -> &std::sync::atomic::AtomicU64 {
+        &self.direct_reads
+    }
 }
 
 /// Configuration and dependencies for [`Shard::new`].

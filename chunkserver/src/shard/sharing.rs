@@ -202,6 +202,7 @@ fn classify(action: &Action<Payload>) -> Option<(Direction, Extent)> {
         // A flush covers only acknowledged writes, which have left the queue.
         Action::Flush { .. }
         | Action::Extents { .. }
+        | Action::Locate(_)
         | Action::MapSnapshot { .. }
         | Action::Copy { .. } => None,
     }
@@ -379,6 +380,23 @@ impl Sharing {
             let demand = self.demand(volume, sharing::cost(bytes));
             self.journal_queue.observe(demand, cx.local.now());
             cx.schedule(device, |scheduler| scheduler.charge_replicated(demand));
+        }
+    }
+
+    /// Charges a read that a local client has made directly.
+    pub(super) fn read_directly(
+        &self,
+        cx: &Context<'_>,
+        volume: VolumeId,
+        replica: ReplicaId,
+        extent: Extent,
+        took: Duration,
+    ) {
+        let device = cx.contents.serving_device(replica, extent.chunks().start);
+        cx.contents.devices()[device].count_direct_read(extent.len(), took);
+        if cx.contents.store.config.fair_sharing && !cx.is_alone(device, volume) {
+            let demand = self.demand(volume, sharing::cost(extent.len()));
+            cx.schedule(device, |scheduler| scheduler.charge_direct_read(demand));
         }
     }
 

@@ -8,9 +8,10 @@ use tidewater_proto::{
     feature_level::{RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING},
     geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{Epoch, OpId, ReplicaId, SegmentId},
-    inherited::InheritedMap,
+    inherited::{BlockSet, InheritedMap},
     peer::{Action, Refusal, Reply, Request},
     rpc,
+    snapshot::LIVE,
 };
 
 use super::{
@@ -338,7 +339,7 @@ impl Snapshots {
     ) -> bool {
         let segment = request.segment;
         match request.action {
-            Action::Flush { .. } => false,
+            Action::Flush { .. } | Action::Locate(_) => false,
             Action::Extents { extent } => {
                 self.kept.get(&segment).is_some_and(|k| k.state.is_clearing(extent))
             }
@@ -354,6 +355,23 @@ impl Snapshots {
                 self.has_state(cx, segment, replica)
             }
         }
+    }
+
+    /// See [`SegmentSnapshots::stored_blocks`].
+    pub(super) fn stored_blocks(
+        &mut self,
+        cx: &Context<'_>,
+        replica: ReplicaId,
+        snapshot: u64,
+        chunk: u32,
+    ) -> Option<(u32, BlockSet)> {
+        let stored = Replica(cx.contents, &cx.replicas[replica]);
+        let segment = stored.1.segment();
+        if !self.has_state(cx, segment, replica) {
+            return (snapshot == LIVE).then_some((chunk, BlockSet::ALL));
+        }
+        let kept = self.kept.get_mut(&segment).filter(|kept| Some(kept.term) == stored.1.term())?;
+        kept.state.stored_blocks(snapshot, chunk, &stored)
     }
 
     /// Serves a request as soon as the segment's state machine allows it.

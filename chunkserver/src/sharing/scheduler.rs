@@ -51,6 +51,8 @@ pub(crate) struct Scheduler {
     last_writer: Option<(VolumeId, u32)>,
     /// Total weight of the active writers at the last sweep.
     writers_weight: u32,
+    /// The sweeps that remain until reads no longer count as delayed.
+    delay_sweeps: u32,
 }
 
 impl Scheduler {
@@ -68,6 +70,7 @@ impl Scheduler {
             swept_at: Time::default(),
             last_writer: None,
             writers_weight: 0,
+            delay_sweeps: 0,
         }
     }
 
@@ -100,10 +103,25 @@ impl Scheduler {
     }
 
     pub(crate) fn submit(&mut self, direction: Direction, arrival: Arrival) -> Verdict {
-        if self.contends(direction, arrival.demand) {
-            self.queue(direction).submit(arrival)
-        } else {
-            Verdict::Uncontended
+        if !self.contends(direction, arrival.demand) {
+            return Verdict::Uncontended;
+        }
+        let verdict = self.queue(direction).submit(arrival);
+        if direction == Direction::Read && matches!(verdict, Verdict::Wait | Verdict::Refuse) {
+            self.delay_sweeps = IDLE_SWEEPS;
+        }
+        verdict
+    }
+
+    /// Whether a read has recently had to wait for its turn. All reads must then pass through the queue.
+    pub(crate) fn has_delayed_reads(&self) -> bool {
+        self.delay_sweeps > 0
+    }
+
+    /// Charges a read that has bypassed the server.
+    pub(crate) fn charge_direct_read(&mut self, demand: Demand) {
+        if self.contends(Direction::Read, demand) {
+            self.reads.charge(demand);
         }
     }
 
@@ -131,6 +149,7 @@ impl Scheduler {
             return;
         }
         self.swept_at = now;
+        self.delay_sweeps = self.delay_sweeps.saturating_sub(1);
         self.reads.forget_idle();
         self.writes.forget_idle();
         let before = self.active.len();

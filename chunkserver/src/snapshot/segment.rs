@@ -5,6 +5,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
     ids::{Revision, SegmentId},
+    inherited::BlockSet,
     peer::{Action, Refusal, Reply},
     record::{Durability, SegmentRecord},
     rpc,
@@ -12,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, Context, Probe, Step, Verdict,
+    Area, Context, Probe, Step, Stored, Verdict,
     blocks::{Blocks, IndexState},
     copies::{ChunkCopies, Job},
     cut::CutState,
@@ -134,7 +135,7 @@ impl SegmentSnapshots {
             }
             // Only the state machine itself may write to the snapshot area.
             (Action::Copy { .. }, _) => refuse(Refusal::Invalid),
-            (Action::Flush { .. } | Action::Extents { .. }, _) => Verdict::Pass,
+            (Action::Flush { .. } | Action::Extents { .. } | Action::Locate(_), _) => Verdict::Pass,
             (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
             (_, Loading::Wanted | Loading::Running) => Verdict::Wait,
@@ -167,6 +168,20 @@ impl SegmentSnapshots {
         context: &mut Context<'_>,
     ) -> Verdict {
         self.view().probed(action, probe, reply, context)
+    }
+
+    /// The stored chunk in which `snapshot` or the live volume finds a chunk at this moment, and the blocks that it
+    /// finds there. Returns `None` if a read would have to wait.
+    pub(crate) fn stored_blocks(
+        &mut self,
+        snapshot: u64,
+        chunk: u32,
+        stored: &dyn Stored,
+    ) -> Option<(u32, BlockSet)> {
+        if self.area.store.loading() != Loading::Done || self.legacy.has_clear() {
+            return None;
+        }
+        self.view().stored_blocks(snapshot, chunk, stored)
     }
 
     /// Must follow each pass over the waiting requests, so that a refusal does not outlive them.

@@ -161,6 +161,26 @@ impl View<'_> {
         places
     }
 
+    /// Blocks in packs are left out, because they are scattered over other chunks.
+    pub(super) fn stored_blocks(
+        &mut self,
+        snapshot: u64,
+        chunk: u32,
+        stored: &dyn Stored,
+    ) -> Option<(u32, BlockSet)> {
+        let inherited = inherited_blocks(self.store.table(), chunk, stored.inherited());
+        if snapshot == LIVE {
+            return Some((chunk, BlockSet::ALL - inherited));
+        }
+        if self.check_snapshot(snapshot).is_some() {
+            return None;
+        }
+        let Source::Chunk(at) = self.store.table().source(snapshot, chunk) else { return None };
+        let places = self.places(snapshot, chunk * BLOCKS..(chunk + 1) * BLOCKS, inherited);
+        let is_there = |&block: &u32| places[block as usize] == Place::Stored(at * BLOCKS + block);
+        Some((at, (0..BLOCKS).filter(is_there).collect()))
+    }
+
     fn inherited_part(&self, extent: Extent, stored: &dyn Stored) -> BlockSet {
         let chunk = extent.chunks().start;
         inherited_blocks(self.store.table(), chunk, stored.inherited())

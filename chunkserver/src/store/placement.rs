@@ -203,8 +203,7 @@ fn allocate_on<'a>(candidates: impl Iterator<Item = &'a Device>) -> Result<Place
         return Err(DeviceError::Failed { device: "every device".to_string(), source: None });
     };
     // An overwrite allocates before it frees, and must succeed even if the capacity was reduced below current usage.
-    let beyond = |device: &&Device| {
-        Some(Place { device: device.id, slot: device.slots().allocate_beyond()? })
-    };
+    let beyond =
+        |device: &&Device| Some(Place { device: device.id, slot: device.allocate_beyond()? });
     devices.iter().find_map(beyond).ok_or(full.into())
 }

@@ -320,6 +320,8 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     out.counter("tidewater_scrub_bytes_total", help).set(sum(|s| &s.scrubbed_bytes));
     let help = "Completed scrub passes, summed over shards.";
     out.counter("tidewater_scrub_rounds_total", help).set(sum(|s| &s.scrub_rounds));
+    let help = "Reads that local clients made directly from the server's devices.";
+    out.counter("tidewater_direct_reads_total", help).set(sum(|s| s.direct_reads()));
     let help = "Reads that found a checksum mismatch in stored data.";
     out.counter("tidewater_rotten_reads_total", help).set(sum(|s| &s.rotten_reads));
     let help = "Corrupt blocks repaired from another replica.";

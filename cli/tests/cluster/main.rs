@@ -16,6 +16,7 @@ mod dashboard;
 mod debug;
 mod demo;
 mod deposed;
+mod direct_reads;
 mod disk_images;
 mod disks;
 mod durability;

@@ -45,6 +45,7 @@ use std::{num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
 
 use futures::{
     StreamExt as _,
+    future::LocalBoxFuture,
     future::{OptionFuture, join_all},
     stream::FuturesUnordered,
 };
@@ -279,10 +280,20 @@ impl Gateway {
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
+        self.run_erased(Box::new(ready), Box::pin(shutdown)).await
+    }
+
+    /// Has no type parameters, so that the request path is compiled and optimised once, in this crate.
+    #[inline(never)]
+    fn run_erased<'a>(
+        self,
+        ready: Box<dyn FnOnce(&Listeners) + 'a>,
+        shutdown: LocalBoxFuture<'a, ()>,
+    ) -> LocalBoxFuture<'a, Result<(), GatewayError>> {
         // A `LocalSet` polls its main future whenever any task wakes, so twice for each request. The set gives this large
         // future a waker of its own.
         let mut main = FuturesUnordered::from_iter([self.run_local(ready, shutdown)]);
-        LocalSet::new().run_until(main.select_next_some()).await
+        Box::pin(async move { LocalSet::new().run_until(main.select_next_some()).await })
     }
 
     async fn run_local(

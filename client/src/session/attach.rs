@@ -24,6 +24,7 @@ use tokio::{
 
 use super::{
     dial::Dial,
+    direct::{Direct, renew_leases},
     environment::{ATTACH, Control, Environment},
     heartbeat::Heartbeat,
     lock::{Lock, detach},
@@ -112,8 +113,8 @@ pub(super) struct Session<D: Dial> {
     /// With [`Open::failing_after_loss`], whether writes have been lost.
     pub(super) loss: Option<Arc<AtomicBool>>,
     heartbeat: Cell<Option<Heartbeat>>,
-    /// The timeout ticker, the map watch and the watchdog.
-    background: [AbortHandle; 3],
+    /// The timeout ticker, the map watch, the watchdog and the leases for direct reads.
+    background: [AbortHandle; 4],
 }
 
 impl<D: Dial> Session<D> {
@@ -182,8 +183,18 @@ impl<D: Dial> Session<D> {
         let fenced = Arc::clone(&lock.fenced);
         let meter = Arc::clone(&stats.meter);
         let throttle = Rc::new(Throttle::new(&record, options, fenced, meter));
-        let router =
-            Rc::new(Router::new(environment, &lock, status.cluster, &record, options, stats));
+        let is_alone = reply.snapshot.is_some() || options.mode == Mode::Exclusive;
+        let disks = environment.disks.take().filter(|_| is_alone);
+        let direct = disks.map(|disks| Direct::new(disks, reply.snapshot.clone()));
+        let router = Rc::new(Router::new(
+            environment,
+            &lock,
+            status.cluster,
+            &record,
+            options,
+            stats,
+            direct,
+        ));
         router.map.take(&reply.segments, &reply.servers);
         let map = Rc::clone(&router.map);
         let is_lazy = options.io.lazy_watch;
@@ -193,6 +204,7 @@ impl<D: Dial> Session<D> {
             spawn_local(Rc::clone(&router).tick()).abort_handle(),
             spawn_local(watch).abort_handle(),
             spawn_local(watchdog.run()).abort_handle(),
+            spawn_local(renew_leases(Rc::clone(&router))).abort_handle(),
         ];
         let attached = Attached {
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
@@ -226,6 +238,7 @@ impl<D: Dial> Session<D> {
     /// Ends all activity, and returns the call that the caller must pass to [`Lock::release`].
     pub(super) fn stop(&self, exit: Exit) -> Release {
         self.router.links.close_all();
+        self.router.direct.iter().for_each(Direct::close);
         self.background.iter().for_each(AbortHandle::abort);
         self.heartbeat.take();
         self.lock.end(exit)

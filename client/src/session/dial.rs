@@ -29,4 +29,9 @@ pub(crate) trait FrameSink: Clone + 'static {
 
     /// Closes the connection, possibly discarding queued frames.
     fn end(&self);
+
+    /// Whether the server runs on this machine.
+    fn is_local(&self) -> bool {
+        false
+    }
 }

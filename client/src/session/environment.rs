@@ -12,7 +12,12 @@ use tidewater_proto::{
 };
 
 use super::{
-    absent::BootTime, dial::Dial, reports::Reports, shared_meta::SharedMeta, sockets::Sockets,
+    absent::BootTime,
+    dial::Dial,
+    direct::{Disks, HostDisks},
+    reports::Reports,
+    shared_meta::SharedMeta,
+    sockets::Sockets,
 };
 use crate::offload::Offload;
 
@@ -112,6 +117,8 @@ impl Control for SharedMeta {
 pub(crate) struct Environment<D> {
     /// Transport to the chunkserver shards.
     pub(crate) dial: D,
+    /// The disks of local chunkservers, if the session may try to read them.
+    pub(crate) disks: Option<Rc<dyn Disks>>,
     pub(crate) control: Rc<dyn Control>,
     /// Source of idempotency keys and backoff jitter.
     pub(crate) random: Box<dyn RngCore>,
@@ -135,7 +142,17 @@ impl Environment<Sockets> {
         let random = Box::new(rand::rng());
         let boot_time = Box::new(boot_time);
         let dial = Sockets(Arc::clone(&offload));
-        Self { dial, control, random, boot_time, heartbeats_to, offload, reports: Arc::default() }
+        let disks = HostDisks::unless_disabled();
+        Self {
+            dial,
+            disks,
+            control,
+            random,
+            boot_time,
+            heartbeats_to,
+            offload,
+            reports: Arc::default(),
+        }
     }
 }
 

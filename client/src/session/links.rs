@@ -10,7 +10,12 @@ use std::{
 };
 
 use tidewater_proto::{
-    frame::Frame, header::VERSION, ids::ServerId, link::LinkError, peer::HELD_NOTICE, rpc,
+    frame::Frame,
+    header::{FEATURE_LOCATE, VERSION},
+    ids::ServerId,
+    link::LinkError,
+    peer::HELD_NOTICE,
+    rpc,
 };
 use tokio::{
     sync::Notify,
@@ -58,6 +63,8 @@ enum State<S> {
 struct Up<S> {
     id: LinkId,
     sender: S,
+    /// The server is on this machine, and decodes `Locate` requests.
+    locates: bool,
     receiving: AbortHandle,
     /// Number of frames received, used to detect dead and idle connections.
     received: Rc<Cell<u64>>,
@@ -114,6 +121,15 @@ impl<D: Dial> Links<D> {
         self.table.borrow().get(&key)?.up()
     }
 
+    /// Whether a shard is connected, and may grant direct reads.
+    pub(super) fn locates(&self, key: ShardKey) -> bool {
+        self.table
+            .borrow()
+            .get(&key)
+            .and_then(|link| link.established())
+            .is_some_and(|up| up.locates)
+    }
+
     /// Returns a connection to a shard, connecting if necessary. Returns `None` if connecting fails.
     pub(crate) async fn get(
         self: &Rc<Self>,
@@ -142,7 +158,7 @@ impl<D: Dial> Links<D> {
         spawn_local(async move {
             let connected = timeout(CONNECT_TIMEOUT, links.connect(key, address)).await;
             match connected.map_err(ConnectError::from).flatten() {
-                Ok((reader, sender)) => links.run(&link, key, reader, sender),
+                Ok((reader, sender, features)) => links.run(&link, key, reader, sender, features),
                 Err(error) => {
                     tracing::debug!(server = %key.0, shard = key.1, %address, %error, "connect failed");
                     *link.state.borrow_mut() = State::Down;
@@ -152,11 +168,12 @@ impl<D: Dial> Links<D> {
         });
     }
 
+    /// Returns the halves of a new connection, and the server's feature bits.
     async fn connect(
         &self,
         (server, shard): ShardKey,
         address: SocketAddr,
-    ) -> Result<(D::Reader, D::Sender), ConnectError> {
+    ) -> Result<(D::Reader, D::Sender, u64), ConnectError> {
         let (mut reader, sender) = self.dial.dial(address).await?;
         let mut hello = self.hello.clone();
         let alias = self.alias.borrow().clone();
@@ -175,7 +192,7 @@ impl<D: Dial> Links<D> {
         if alias != *self.alias.borrow() {
             return Err(ConnectError::Renamed);
         }
-        Ok((reader, sender))
+        Ok((reader, sender, welcome.features))
     }
 
     /// Exchanges a large handshake with a shard on a connection of its own.
@@ -217,6 +234,7 @@ impl<D: Dial> Links<D> {
         key: ShardKey,
         mut reader: D::Reader,
         sender: D::Sender,
+        features: u64,
     ) {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let received = Rc::new(Cell::new(0));
@@ -230,7 +248,8 @@ impl<D: Dial> Links<D> {
         });
         let receiving = task.abort_handle();
         let (silent_since, last_idle_check) = Default::default();
-        let up = Up { id, sender, receiving, received, silent_since, last_idle_check };
+        let locates = sender.is_local() && features & FEATURE_LOCATE != 0;
+        let up = Up { id, sender, locates, receiving, received, silent_since, last_idle_check };
         *link.state.borrow_mut() = State::Up(up);
     }
 

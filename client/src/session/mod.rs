@@ -6,7 +6,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `ownership`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
-//! | `router` | delivers one request, with the decisions of [`crate::retry`] |
+//! | `router`, `direct` | deliver one request, with the decisions of [`crate::retry`], or read it from a local disk |
 //! | `attach`, `inherit` | the session, and the layers of a snapshot or clone |
 //! | `encrypted` | encrypts and decrypts the operations of the top layer |
 //! | `volume`, `open` | operations, flushing and closing; opening a volume with its ancestors |
@@ -16,12 +16,14 @@ mod attach;
 mod attempts;
 mod congestion;
 mod dial;
+mod direct;
 mod encrypted;
 mod environment;
 mod heartbeat;
 mod inherit;
 mod inherited_cache;
 mod links;
+mod list;
 mod lock;
 mod map;
 mod open;

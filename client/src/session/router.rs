@@ -16,6 +16,7 @@ use tidewater_proto::{
     geometry::Extent,
     ids::{Epoch, OpId, SegmentId, ServerId, Token},
     peer::{Action as Ask, Refusal, Reply, Request, USES_RESERVE},
+    record::Route,
     rpc,
 };
 use tokio::{
@@ -26,6 +27,7 @@ use tokio::{
 use super::{
     attempts::{Attempt, AttemptResult, Attempts, TRY_TICKS},
     dial::{Dial, FrameSink as _},
+    direct::Direct,
     environment::Environment,
     links::Links,
     lock::Lock,
@@ -36,7 +38,7 @@ use super::{
     window::Window,
 };
 use crate::{
-    error::{BlockError, Kind},
+    error::{BlockError, Kind, Outcome},
     offload::{IoThreads, Offload},
     open::{Holder, Open},
     retry::{Action, Class, End, Event, Retry},
@@ -61,6 +63,8 @@ pub(super) struct Router<D: Dial> {
     pub(super) map: Rc<Map>,
     pub(super) links: Rc<Links<D>>,
     pub(super) attempts: Rc<Attempts>,
+    /// `None` if every read goes to a primary.
+    pub(super) direct: Option<Direct>,
     /// Operation numbers by segment. Servers deduplicate per segment, so a stalled segment blocks no other.
     windows: RefCell<BTreeMap<u32, Window>>,
     window_moved: Notify,
@@ -107,6 +111,7 @@ impl<D: Dial> Router<D> {
         record: &rpc::Volume,
         options: &Open,
         stats: Arc<VolumeStats>,
+        direct: Option<Direct>,
     ) -> Self {
         let Holder { program, instance, host, topology, .. } = options.holder.clone();
         let session = lock.session.0;
@@ -130,6 +135,7 @@ impl<D: Dial> Router<D> {
             map: Rc::new(map),
             links: Rc::new(Links::new(dial, cluster, hello, Rc::clone(&attempts))),
             attempts,
+            direct,
             windows: RefCell::default(),
             window_moved: Notify::new(),
             random: RefCell::new(random),
@@ -197,6 +203,13 @@ impl<D: Dial> Router<D> {
         extent: Option<Extent>,
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
+        let located = self.direct.as_ref().and_then(|direct| direct.locate(self, segment, &ask));
+        if let Some(read) = located.map(|located| Box::pin(located.read(self)))
+            && let Some(data) = read.await
+        {
+            return Ok(PartDone::Reply(Reply::Data(data)));
+        }
+        let mut change = self.direct.as_ref().and_then(|direct| direct.begin_change(segment, &ask));
         let began = Instant::now();
         let mut wait = None;
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
@@ -216,7 +229,8 @@ impl<D: Dial> Router<D> {
                     if is_resend && sent.as_ref().is_some_and(|sent| self.links.is_queued(sent)) {
                         skipped += 1;
                     } else {
-                        sent = self.send(*server, *epoch, &mut frame, &retry).await;
+                        sent =
+                            self.send(*server, *epoch, &mut frame, retry.waits_for_space()).await;
                     }
                     self.await_reply(&mut sent, read, &mut answer).await
                 }
@@ -231,6 +245,11 @@ impl<D: Dial> Router<D> {
                     Event::Paused
                 }
                 Action::Finish(end) => {
+                    if let Some(change) = &mut change
+                        && !matches!(end, End::Failed { outcome: Outcome::Unknown, .. })
+                    {
+                        change.settle();
+                    }
                     let tries = retry.tries() - skipped;
                     self.stats.retried(tries.saturating_sub(1));
                     return self.part_end(*end, answer, segment, extent, tries);
@@ -247,6 +266,23 @@ impl<D: Dial> Router<D> {
             if over {
                 action = retry.step(Event::Expired, 0);
             }
+        }
+    }
+
+    /// The segment's route, if its primary is connected and may grant direct reads.
+    pub(super) fn local_primary(&self, segment: u32) -> Option<Rc<Route>> {
+        let route = self.map.route(segment)?;
+        let (key, _) = self.map.shard(route.primary, route.segment)?;
+        self.links.locates(key).then_some(route)
+    }
+
+    /// Sends a request to such a primary once. A retry could make the primary count the reported reads twice.
+    pub(super) async fn ask_local_primary(&self, segment: u32, ask: Ask<Payload>) -> Option<Reply> {
+        let route = self.local_primary(segment)?;
+        let mut frame = self.frame(segment, 0, ask);
+        match self.send(route.primary, route.epoch, &mut frame, false).await?.await {
+            AttemptResult::Reply(reply) => Some(reply),
+            AttemptResult::Lost | AttemptResult::TimedOut => None,
         }
     }
 
@@ -282,7 +318,7 @@ impl<D: Dial> Router<D> {
         server: ServerId,
         epoch: Epoch,
         frame: &mut Frame,
-        retry: &Retry,
+        uses_reserve: bool,
     ) -> Option<Attempt> {
         let Frame::Request { id, request } = frame else {
             unreachable!("only request frames are sent");
@@ -294,7 +330,7 @@ impl<D: Dial> Router<D> {
         };
         let (link, sender) = up?;
         let sent = self.attempts.start(link, request.segment.index);
-        *id = sent.id() | if retry.waits_for_space() { USES_RESERVE } else { 0 };
+        *id = sent.id() | if uses_reserve { USES_RESERVE } else { 0 };
         request.epoch = epoch;
         request.token = self.lock.ownership().token;
         let windows = self.windows.borrow();
@@ -402,6 +438,7 @@ pub(super) fn class(ask: &Ask<Payload>) -> Class {
         Ask::Read { .. }
         | Ask::Extents { .. }
         | Ask::ReadSnapshot { .. }
+        | Ask::Locate(_)
         | Ask::MapSnapshot { .. } => Class::Read,
         Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } | Ask::Copy { .. } => {
             Class::Write

@@ -65,6 +65,10 @@ impl FrameSink for SimSender {
         }
     }
 
+    fn is_local(&self) -> bool {
+        true
+    }
+
     fn end(&self) {
         self.0.borrow_mut().take();
     }

@@ -21,6 +21,7 @@ use tidewater_proto::{
 };
 use tokio::{task::spawn_local, time::Instant};
 
+pub use super::direct::{Disks, SlotFile};
 use super::{
     attach::{OpenError, Session},
     dial::{Dial, FrameSink, FrameSource},
@@ -77,6 +78,11 @@ pub trait Host {
 
     /// Starts a watch of the volume.
     fn watch(&self) -> News;
+
+    /// The servers' disks, if the session may read some of them directly.
+    fn disks(&self) -> Option<Rc<dyn Disks>> {
+        None
+    }
 }
 
 /// Presents a [`Host`] as a session's transport and meta client.
@@ -114,6 +120,11 @@ impl FrameSink for Sender {
         if let Some(send) = &*self.0.borrow() {
             send(frame);
         }
+    }
+
+    /// The host decides by opening a server's disks, or by refusing to.
+    fn is_local(&self) -> bool {
+        true
     }
 
     fn end(&self) {
@@ -188,6 +199,7 @@ impl HostedSession {
             let booted_at = Instant::now();
             let environment = Environment {
                 dial: adapter.clone(),
+                disks: adapter.host.disks(),
                 control: Rc::new(adapter.clone()),
                 random: Box::new(SmallRng::seed_from_u64(seed)),
                 boot_time: Box::new(move || booted_at.elapsed().as_micros() as u64),

@@ -39,6 +39,7 @@ pub(crate) struct Sockets(pub(super) Arc<Offload>);
 #[derive(Clone)]
 pub(crate) struct SocketSender {
     queue: Rc<Queue>,
+    is_local: bool,
     _writer: Rc<AbortOnDropHandle<()>>,
 }
 
@@ -63,6 +64,7 @@ impl Dial for Sockets {
 impl Sockets {
     /// Starts TLS with this thread's credentials, if it has any, and then the writer task.
     pub(super) async fn frame(&self, socket: Socket) -> io::Result<(SocketReader, SocketSender)> {
+        let is_local = matches!(socket, Socket::Near(_));
         let stream = match socket {
             Socket::Near(socket) => {
                 widen(&socket);
@@ -79,7 +81,8 @@ impl Sockets {
         let (reader, writer) = socket::split(stream);
         let queue = Rc::new(Queue { outbox: Some(Outbox::default()).into(), ..Queue::default() });
         let task = spawn_local(Rc::clone(&queue).write(writer, Arc::clone(&self.0)));
-        let sender = SocketSender { queue, _writer: Rc::new(AbortOnDropHandle::new(task)) };
+        let sender =
+            SocketSender { queue, is_local, _writer: Rc::new(AbortOnDropHandle::new(task)) };
         Ok((FrameReader::new(reader, Arc::clone(&self.0)), sender))
     }
 }
@@ -131,6 +134,10 @@ impl FrameSink for SocketSender {
             outbox.push(payload);
         }
         self.queue.wake_writer();
+    }
+
+    fn is_local(&self) -> bool {
+        self.is_local
     }
 
     fn end(&self) {

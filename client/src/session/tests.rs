@@ -40,6 +40,7 @@ use crate::{
     stats::VolumeStats,
 };
 
+mod direct;
 #[expect(dead_code, reason = "the tests over sockets use the rest")]
 #[path = "../../tests/client/fake/mod.rs"]
 mod fake;
@@ -230,6 +231,7 @@ impl Sim {
         let start = self.start;
         Environment {
             dial: self.net.clone(),
+            disks: None,
             control: Rc::new(self.fake.clone()),
             random: Box::new(StdRng::seed_from_u64(seed)),
             boot_time: Box::new(move || start.elapsed().as_micros() as u64),

@@ -1,10 +1,11 @@
 //! Records since when, and for what, a session's requests have been waiting.
 
-use std::{cell::RefCell, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{ids::ServerId, peer::Refusal, rpc::StuckCause};
 use tokio::{sync::Notify, time::Instant};
 
+use super::list::{Entry, List};
 use crate::retry::Event;
 
 /// A request whose first attempt did not succeed.
@@ -17,39 +18,6 @@ pub(super) struct Wait {
 
 /// The oldest request and the number of requests that wait for each server, or for a segment without a route.
 pub(super) type Stuck = BTreeMap<Option<ServerId>, (Wait, u32)>;
-
-/// Values that are listed while their [`Entry`] exists. It reuses slots, because every operation has an entry.
-struct List<T> {
-    slots: RefCell<Vec<Option<T>>>,
-    free: RefCell<Vec<usize>>,
-}
-
-pub(super) struct Entry<'a, T>(&'a List<T>, usize);
-
-impl<T> Default for List<T> {
-    fn default() -> Self {
-        Self { slots: RefCell::default(), free: RefCell::default() }
-    }
-}
-
-impl<T> List<T> {
-    fn insert(&self, value: T) -> Entry<'_, T> {
-        let mut slots = self.slots.borrow_mut();
-        let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
-            slots.push(None);
-            slots.len() - 1
-        });
-        slots[index] = Some(value);
-        Entry(self, index)
-    }
-}
-
-impl<T> Drop for Entry<'_, T> {
-    fn drop(&mut self) {
-        self.0.slots.borrow_mut()[self.1] = None;
-        self.0.free.borrow_mut().push(self.1);
-    }
-}
 
 #[derive(Default)]
 pub(super) struct Waits {
@@ -85,12 +53,12 @@ impl Waits {
     }
 
     pub(super) fn requests(&self) -> Vec<Wait> {
-        self.requests.slots.borrow().iter().flatten().copied().collect()
+        self.requests.to_vec()
     }
 
     /// Returns once a request is listed.
     pub(super) async fn any(&self) {
-        if self.requests.slots.borrow().len() == self.requests.free.borrow().len() {
+        if self.requests.len() == 0 {
             self.added.notified().await;
         }
     }
@@ -101,8 +69,8 @@ impl Waits {
         requests.sort_by_key(|wait| wait.since);
         // An operation may have queued behind stuck requests, or have several steps. That time counts too.
         if let Some(oldest) = requests.first_mut() {
-            let operations = self.operations.slots.borrow();
-            oldest.since = operations.iter().flatten().copied().fold(oldest.since, Instant::min);
+            let operations = self.operations.to_vec();
+            oldest.since = operations.into_iter().fold(oldest.since, Instant::min);
         }
         let mut stuck = Stuck::new();
         for wait in requests.into_iter().take_while(|wait| wait.since.elapsed() >= age) {

@@ -18,6 +18,8 @@ pub const VERSION: u8 = 1;
 pub const FEATURES_REQUIRED: u64 = 0xffff_ffff;
 /// Feature bit that marks the second connection between two shards, which carries replica transfers.
 pub const FEATURE_BULK: u64 = 1;
+/// Optional feature bit by which a server announces that it decodes `Locate` requests.
+pub const FEATURE_LOCATE: u64 = 1 << 32;
 /// Maximum body size. Bodies hold metadata such as routes, deduplication tables and checksums.
 pub const BODY_BYTES_MAX: u32 = 4 << 20;
 /// Largest payload: a chunk.

@@ -7,6 +7,7 @@ use crate::{
     ids::{CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token},
     inherited::{BlockSet, InheritedMap},
     record::Route,
+    rpc,
 };
 
 #[doc(hidden)]
@@ -431,6 +432,9 @@ pub enum Action<P> {
         /// A chunk of the snapshot area.
         to: u32,
     },
+    /// Asks a local primary where blocks lie on its disks, and for a lease on those locations. Only for servers that
+    /// have announced [`FEATURE_LOCATE`](crate::header::FEATURE_LOCATE).
+    Locate(Box<rpc::LocateRequest>),
 }
 
 /// Answer to a [`Request`].
@@ -456,6 +460,8 @@ pub enum Reply {
     PartlyInherited(Box<(BlockSet, Payload)>),
     /// The server rejected the request or failed to complete it.
     Refused(Refusal),
+    /// The answer to [`Action::Locate`].
+    Located(Box<rpc::LocateReply>),
 }
 
 /// The reason a request failed. Except for `Lost` and `Failed`, this attempt was not applied. An earlier

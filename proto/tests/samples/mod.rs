@@ -15,6 +15,7 @@ use tidewater_proto::{
         RepairMessage, Reply, Request, Room, ToPrimary,
     },
     record::Route,
+    rpc,
 };
 
 pub(crate) fn encode(frame: &Frame) -> Vec<u8> {
@@ -216,6 +217,11 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
     frames.push(peer(ToPrimary::Tail { entry: entry(inherit), last: position(9) }));
     frames.push(peer(FromPrimary::CopyEnd { copy, at: position(3), applied }));
     frames.push(copy_entry(1_023, 65_535));
+    let locate = rpc::LocateRequest { snapshot: 9, chunks: vec![0], ..Default::default() };
+    frames.push(request(Action::Locate(Box::new(locate))));
+    let chunks =
+        vec![rpc::ChunkLocation { slot: 7, sums: vec![1; 16].into(), ..Default::default() }];
+    frames.push(reply(Reply::Located(Box::new(rpc::LocateReply { chunks, ..Default::default() }))));
     frames
 }
 

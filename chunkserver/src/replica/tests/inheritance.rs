@@ -82,6 +82,18 @@ fn a_new_token_waits_for_the_lease_on_inherited_blocks() {
 }
 
 #[test]
+fn the_new_primary_of_a_plain_volume_assumes_a_lease_without_delaying_its_holder() {
+    let mut world = World::serving(&[A, B, C]);
+    world.change_primary(B, false);
+    world.configure_all();
+    world.settle_until(|world| world.serves(B).is_some());
+    world.write(B, 1, 1);
+    world.settle();
+    assert!(matches!(world.answer(1), Some(Answer::Done(_))));
+    assert_eq!(token_reports(&mut world, B), [false, false, true]);
+}
+
+#[test]
 fn a_lease_under_the_new_token_does_not_delay_its_report() {
     let mut world = inheriting();
     let mut lease = 0;

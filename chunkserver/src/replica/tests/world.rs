@@ -541,6 +541,7 @@ impl World {
             Reply::Data(_)
             | Reply::Extents(_)
             | Reply::Inherited
+            | Reply::Located(_)
             | Reply::InheritedEdges
             | Reply::PartlyInherited(_) => Answer::Other,
         };

@@ -88,6 +88,7 @@ impl Permit {
             Action::Read { .. }
             | Action::Extents { .. }
             | Action::ReadSnapshot { .. }
+            | Action::Locate(_)
             | Action::MapSnapshot { .. }
             | Action::Flush { .. } => &mut grants.read,
             Action::Write { .. }

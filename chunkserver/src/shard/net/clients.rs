@@ -17,6 +17,7 @@ use tidewater_proto::{
     peer::{Action, HELD_NOTICE, Refusal, Reply, Request, USES_RESERVE},
     record::Route,
     rpc,
+    snapshot::LIVE,
 };
 
 use crate::{
@@ -26,6 +27,7 @@ use crate::{
         Outlet, Shard, ShardEvent, User,
         admission::{claimant, payload_bytes},
         erasure::Thaws,
+        locations::Locating,
         snapshots::Snapshots,
         stats::{
             telemetry::Origin,
@@ -89,9 +91,11 @@ struct Open {
     origin: Rc<Origin>,
     segment: SegmentId,
     id: u64,
-    kind: Kind,
+    /// `None` for a `Locate` request, which is not a client's operation and is not counted.
+    kind: Option<Kind>,
     bytes: u64,
     came: Time,
+    locating: Option<Box<Locating>>,
 }
 
 /// A client's connection.
@@ -105,6 +109,15 @@ pub struct Client {
     has_block_maps: bool,
     /// The time and the received bytes at the start of an incomplete frame, or at the last notice about it.
     arriving: Cell<(Time, usize)>,
+}
+
+/// The counters and the origin under which a client's operations are recorded.
+type Account<'a> = (&'a Usage, &'a Rc<Origin>);
+
+impl Client {
+    pub(in crate::shard) fn account(&self) -> Account<'_> {
+        (&self.usage, &self.origin)
+    }
 }
 
 impl Shard {
@@ -200,7 +213,8 @@ impl Shard {
             outlet.send(&Frame::Reply { id, reply: Reply::Refused(Refusal::Busy) });
             return;
         }
-        let kind = match request.action {
+        let kind = match &request.action {
+            Action::Locate(asked) => return self.locate_request(client, id, &request, asked),
             Action::Read { .. }
             | Action::Extents { .. }
             | Action::ReadSnapshot { .. }
@@ -212,19 +226,7 @@ impl Shard {
             | Action::CopyUp { .. }
             | Action::Copy { .. } => Kind::Write,
         };
-        self.open.last += 1;
-        let ours = RequestId(self.open.last)
-            .marked(Mark::UsesReserve, id & USES_RESERVE != 0)
-            .marked(Mark::BlockMaps, client.has_block_maps);
-        let bytes = moved_bytes(&request);
-        let came = self.local.now();
-        let outlet = Rc::clone(outlet);
-        let usage = Arc::clone(&client.usage);
-        let origin = Rc::clone(&client.origin);
-        let segment = request.segment;
-        self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
-        self.open.held.take(segment.volume, 1);
-        self.pace.serve(came);
+        let ours = self.open_request(client, id, &request, Some(kind), None);
         if let Err(refusal) = self.check(&request) {
             self.reply(ours, Reply::Refused(refusal));
             return;
@@ -234,6 +236,60 @@ impl Shard {
             Kind::Write => self.admit_write(ours, request),
             Kind::Read | Kind::Flush => self.serve(ours, request),
         }
+    }
+
+    fn locate_request(
+        &mut self,
+        client: &Client,
+        id: u64,
+        request: &Request<Payload>,
+        asked: &rpc::LocateRequest,
+    ) {
+        match self.begin_locating(client, request, asked) {
+            Ok(locating) => {
+                let ours = self.open_request(client, id, request, None, Some(Box::new(locating)));
+                let action = Action::Extents { extent: Extent::of_blocks(0..1) };
+                self.serve(ours, Request { action, ..*request });
+            }
+            Err(refusal) => {
+                client.outlet.send(&Frame::Reply { id, reply: Reply::Refused(refusal) });
+            }
+        }
+    }
+
+    /// Registers a request under a new id.
+    fn open_request(
+        &mut self,
+        client: &Client,
+        id: u64,
+        request: &Request<Payload>,
+        kind: Option<Kind>,
+        locating: Option<Box<Locating>>,
+    ) -> RequestId {
+        // A snapshot never changes, so its readers need not delay the volume's next holder.
+        let grants_lease =
+            matches!(&request.action, Action::Locate(asked) if asked.snapshot == LIVE);
+        self.open.last += 1;
+        let ours = RequestId(self.open.last)
+            .marked(Mark::UsesReserve, id & USES_RESERVE != 0)
+            .marked(Mark::BlockMaps, client.has_block_maps)
+            .marked(Mark::GrantsLease, grants_lease);
+        let came = self.local.now();
+        let open = Open {
+            outlet: Rc::clone(&client.outlet),
+            usage: Arc::clone(&client.usage),
+            origin: Rc::clone(&client.origin),
+            segment: request.segment,
+            id,
+            kind,
+            bytes: moved_bytes(request),
+            came,
+            locating,
+        };
+        self.open.open.insert(ours, open);
+        self.open.held.take(request.segment.volume, 1);
+        self.pace.serve(came);
+        ours
     }
 
     /// Serves, queues or refuses a write, depending on journal space.
@@ -328,7 +384,7 @@ impl Shard {
                 sound(*extent, expect)?;
                 sound(*extent, data)
             }
-            Action::Flush { .. } => Ok(()),
+            Action::Flush { .. } | Action::Locate(_) => Ok(()),
             Action::Copy { .. } => Err(Refusal::Invalid),
         }
     }
@@ -348,27 +404,55 @@ impl Shard {
             }
             return self.local.wake();
         }
-        let Some(open) = self.open.open.remove(&id) else { return };
+        let Some(mut open) = self.open.open.remove(&id) else { return };
+        if let Reply::Extents(_) = reply
+            && let Some(locating) = open.locating.take()
+        {
+            self.open.open.insert(id, open);
+            return self.events.push(ShardEvent::Locate(id, locating));
+        }
         self.open.held.release(open.segment.volume, 1);
-        if let Reply::Refused(_) = reply {
-            self.count_refused(&open.usage);
-        } else {
-            let counter = match open.kind {
-                Kind::Read => &self.local.counters.reads,
-                Kind::Write => &self.local.counters.writes,
-                Kind::Flush => &self.local.counters.flushes,
-            };
-            counter.fetch_add(1, Relaxed);
-            let now = self.local.now();
-            let took = now.since(open.came);
-            self.pace.answer(now, took);
-            open.usage.count(open.kind, open.bytes, took);
-            self.stats.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
-            if open.kind != Kind::Flush {
-                self.sharing.answered(open.segment.volume, open.bytes, took);
+        match (open.kind, &reply) {
+            (None, _) => {}
+            (Some(_), Reply::Refused(_)) => self.count_refused(&open.usage),
+            (Some(kind), _) => {
+                let now = self.local.now();
+                let account = (&*open.usage, &open.origin);
+                self.count_answered(
+                    account,
+                    open.segment,
+                    kind,
+                    open.bytes,
+                    now,
+                    now.since(open.came),
+                );
             }
         }
         open.outlet.send(&Frame::Reply { id: open.id, reply });
+    }
+
+    /// Records a successful operation in the metrics, the telemetry and the latency objectives.
+    pub(in crate::shard) fn count_answered(
+        &mut self,
+        (usage, origin): Account<'_>,
+        segment: SegmentId,
+        kind: Kind,
+        bytes: u64,
+        now: Time,
+        took: Duration,
+    ) {
+        let counter = match kind {
+            Kind::Read => &self.local.counters.reads,
+            Kind::Write => &self.local.counters.writes,
+            Kind::Flush => &self.local.counters.flushes,
+        };
+        counter.fetch_add(1, Relaxed);
+        self.pace.answer(now, took);
+        usage.count(kind, bytes, took);
+        self.stats.telemetry.answered(origin, segment, kind, bytes, took);
+        if kind != Kind::Flush {
+            self.sharing.answered(segment.volume, bytes, took);
+        }
     }
 }
 
@@ -387,6 +471,7 @@ pub(in crate::shard) fn fresh_chunks(
         | Action::ReadSnapshot { .. }
         | Action::MapSnapshot { .. }
         | Action::CopyUp { .. }
+        | Action::Locate(_)
         | Action::Extents { .. } => 0..0,
     };
     chunks.filter(|&chunk| !contents.holds(replica, chunk)).collect()

@@ -5,6 +5,7 @@ mod cluster;
 mod erasure;
 mod fragments;
 mod hello;
+mod locations;
 mod net;
 mod pool;
 mod quiescence;

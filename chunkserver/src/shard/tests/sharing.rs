@@ -76,7 +76,7 @@ pub(super) fn write(offset: u64, len: u64, byte: u8) -> Action<Payload> {
 }
 
 /// Starts servers on which two volumes contend, and returns a session of each.
-fn contended(capacities: &[u64]) -> (Net, Session, Session) {
+pub(super) fn contended(capacities: &[u64]) -> (Net, Session, Session) {
     let mut net = Net::new(capacities, 0);
     let primary = ReplicaId(101);
     let members = vec![Member { replica: primary, server: ServerId(1), fresh: true }];

@@ -7,6 +7,9 @@ use std::{
 
 use super::host_time::HostTime;
 
+/// The most reported time that may wait to be counted. Concurrent reads report more time than has passed.
+const REPORTED_MAX: Duration = Duration::from_millis(200);
+
 /// A device's busy-time counter, shared by all shards under a briefly held lock.
 #[derive(Debug)]
 pub(crate) struct BusyTime {
@@ -30,6 +33,8 @@ struct State {
     in_flight: u32,
     /// The time up to which `totals` is complete.
     updated: Duration,
+    /// The duration of clients' direct reads, for which the device counts as busy after their report.
+    reported: Duration,
     totals: Totals,
 }
 
@@ -67,6 +72,15 @@ impl BusyTime {
         state.totals.bytes += bytes as u64;
     }
 
+    /// Counts a finished operation of another process.
+    pub(super) fn count_reported(&self, bytes: u64, took: Duration) {
+        let mut state = self.advance();
+        state.totals.operations += 1;
+        state.totals.bytes += bytes;
+        state.totals.latency += took;
+        state.reported = (state.reported + took).min(REPORTED_MAX);
+    }
+
     /// Total busy time, including operations still in flight.
     pub(crate) fn total(&self) -> Duration {
         self.totals().busy
@@ -82,7 +96,9 @@ impl BusyTime {
         let passed = now.saturating_sub(state.updated);
         let in_flight = state.in_flight;
         state.updated = now;
-        state.totals.busy += passed * in_flight.min(1);
+        let reported = state.reported.min(passed);
+        state.reported -= reported;
+        state.totals.busy += if in_flight > 0 { passed } else { reported };
         state.totals.latency += passed * in_flight;
         state
     }

@@ -27,15 +27,22 @@ pub(super) struct Growth {
 impl Device {
     /// Allocates a slot, blocking to extend the file if necessary.
     pub(crate) fn allocate(&self) -> Result<u32, DeviceError> {
+        if let Some(wait) = self.assumed_lease() {
+            self.time.sleep(wait);
+        }
         loop {
-            if let Some(slot) = self.slots().allocate() {
+            if let Some(slot) = self.allocate_free() {
                 return Ok(slot);
             }
             match self.grow(&mut self.growing.lock().expect("lock is not poisoned"), None) {
                 Err(DeviceError::NoSpace(full)) => {
                     let mut slots = self.slots();
                     // Another thread may have turned the last kept slot into a free one.
-                    return Ok(slots.allocate().or_else(|| slots.overwrite_kept()).ok_or(full)?);
+                    let slot = slots.allocate().or_else(|| slots.overwrite_kept());
+                    let slot = slot.or_else(|| slots.allocate_quarantined()).ok_or(full)?;
+                    drop(slots);
+                    self.await_quarantine(slot);
+                    return Ok(slot);
                 }
                 grown => grown?,
             }
@@ -45,15 +52,49 @@ impl Device {
     /// Allocates a slot that the caller can do without. Returns `None` rather than wait long for the file to grow, or
     /// take the last of the file system's space.
     pub(crate) fn try_allocate(&self) -> Option<u32> {
-        if let Some(slot) = self.slots().allocate() {
+        if self.assumed_lease().is_some() {
+            return None;
+        }
+        if let Some(slot) = self.allocate_free() {
             return Some(slot);
         }
         if self.low_host_bytes().is_some()
             || self.grow(&mut *self.growing.try_lock().ok()?, Some(GROWTH_WAIT)).is_err()
         {
-            return self.slots().overwrite_kept();
+            let mut slots = self.slots();
+            let slot = slots.overwrite_kept()?;
+            if slots.quarantine.holds(slot) {
+                slots.release(slot);
+                return None;
+            }
+            return Some(slot);
         }
         self.slots().allocate()
+    }
+
+    /// Allocates a slot beyond the configured capacity.
+    pub(crate) fn allocate_beyond(&self) -> Option<u32> {
+        let slot = self.slots().allocate_beyond()?;
+        self.await_quarantine(slot);
+        Some(slot)
+    }
+
+    fn assumed_lease(&self) -> Option<Duration> {
+        self.slots().quarantine.assumed_for(self.time.now())
+    }
+
+    fn allocate_free(&self) -> Option<u32> {
+        let mut slots = self.slots();
+        slots.quarantine.expire(self.time.now());
+        slots.allocate()
+    }
+
+    /// Blocks until no client has a lease on the slot's former contents (INV-LOCATION).
+    fn await_quarantine(&self, slot: u32) {
+        let wait = self.slots().quarantine.demand(slot, self.time.now());
+        if let Some(wait) = wait {
+            self.time.sleep(wait);
+        }
     }
 
     pub(crate) fn is_host_full(&self) -> bool {

@@ -8,7 +8,9 @@ mod growth;
 pub(super) mod host_time;
 mod io_threads;
 mod kept;
+mod leases;
 pub mod limits;
+mod quarantine;
 mod read_priority;
 mod reclaim;
 mod service;
@@ -35,6 +37,8 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     aligned::{ALIGN_BYTES, AlignedBuf},
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
+    locations::SLOTS_FILE,
+    rpc,
 };
 
 use super::{
@@ -60,9 +64,10 @@ pub(crate) use reclaim::Reclaim;
 use service::Service;
 pub(crate) use service::{InFlight, State};
 use sharing::SharedScheduler;
-use slot_file::{SLOTS_FILE, check_header};
-pub(crate) use slot_file::{SlotFile, slot_offset};
+pub(crate) use slot_file::SlotFile;
+use slot_file::check_header;
 use slots::{NoSpace, Slots};
+pub(crate) use tidewater_proto::locations::slot_offset;
 
 /// How fast a device is, fastest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -141,6 +146,8 @@ pub struct Device {
     /// Device id in the catalog.
     pub(crate) id: u16,
     file: Arc<dyn DiskFile>,
+    /// `None` if no other process can open the file.
+    file_name: Option<rpc::SlotFileName>,
     /// Shared by the destagers of all shards, one short step at a time.
     slots: Mutex<Slots>,
     /// How many of the allocated slots are mixed slots.
@@ -219,6 +226,7 @@ impl Device {
             name: spec.name.to_string(),
             tier: spec.tier,
             id: spec.id,
+            file_name: leases::file_name(&*file, spec),
             file,
             slots: Mutex::new(slots),
             mixed: AtomicU32::new(0),
@@ -488,6 +496,7 @@ impl Device {
         offset: u64,
         data: &[Bytes],
     ) -> Result<(), DeviceError> {
+        self.await_readers([slot]);
         let _busy = self.busy.begin();
         let mut at = slot_offset(slot) + offset;
         self.enter(at, data.iter().map(Bytes::len).sum())?;
@@ -511,6 +520,7 @@ impl Device {
 
     /// Writes parts given by slot and offset within it.
     pub(crate) fn write(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<(), DeviceError> {
+        self.await_readers(parts.iter().map(|&(slot, ..)| slot));
         let _busy = self.busy.begin();
         self.call_write(self.prepare_write(parts)?)
     }

@@ -54,6 +54,10 @@ impl SharedScheduler {
         self.lock().scheduler.is_contended()
     }
 
+    pub(super) fn has_delayed_reads(&self) -> bool {
+        self.lock().scheduler.has_delayed_reads()
+    }
+
     /// Runs `change`, then wakes a shard that can start a request. The `caller` is not woken, and must ask.
     pub(crate) fn with<T>(
         &self,

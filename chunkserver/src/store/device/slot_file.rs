@@ -5,14 +5,13 @@ use std::{io, sync::Arc};
 use tidewater_proto::{
     aligned::{ALIGN_BYTES, AlignedBuf},
     geometry::CHUNK_BYTES,
+    locations::{SLOTS_FILE, slot_offset},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{DeviceOpenError, DeviceSpec};
 use crate::store::disk::{Disk, DiskError, DiskFile, DiskOp, Mode};
 
-/// Name of the slot file in a device's directory.
-pub(super) const SLOTS_FILE: &str = "slots";
 const MAGIC: &[u8; 8] = b"TWSLOTS1";
 
 /// A slot file opened read-only for offline verification.
@@ -53,11 +52,6 @@ impl SlotFile {
     pub(crate) fn read(&self, slot: u32, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         self.file.read_at(slot_offset(slot) + offset, buf)
     }
-}
-
-/// Byte offset of a slot. The first chunk of the file is reserved for the header.
-pub(crate) fn slot_offset(slot: u32) -> u64 {
-    (u64::from(slot) + 1) * CHUNK_BYTES
 }
 
 /// The header: magic, store id, u64 device, xxh3 of these.

@@ -8,6 +8,8 @@ use std::{
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
+use super::quarantine::Quarantine;
+
 /// Slots a device's file grows by.
 pub const GROW_SLOTS: u32 = 64;
 /// Maximum slots per hole. A sparsely written slot has up to 256 extents, which the file system may discard one by one.
@@ -69,6 +71,8 @@ pub struct Slots {
     /// Slots that the file has room for.
     grown: u32,
     capacity: u32,
+    /// The unused slots that must not be written yet. They keep their state, and count as available.
+    pub(super) quarantine: Quarantine,
 }
 
 impl Slots {
@@ -97,6 +101,7 @@ impl Slots {
             kept: BTreeMap::new(),
             grown,
             capacity,
+            quarantine: Quarantine::default(),
         }
     }
 
@@ -116,6 +121,7 @@ impl Slots {
 
     /// Ends an allocation, and returns whether the slot needs a new state. Its number may come from a damaged catalog.
     fn unmark_allocated(&mut self, slot: u32) -> bool {
+        self.quarantine.release(slot);
         if self.missing.remove(&slot) {
             return false;
         }
@@ -129,6 +135,15 @@ impl Slots {
 
     /// Takes the lowest free slot that the file has room for.
     pub fn allocate(&mut self) -> Option<u32> {
+        self.first_free().filter(|&slot| self.take(slot))
+    }
+
+    fn first_free(&self) -> Option<u32> {
+        self.free.iter().copied().find(|&slot| !self.quarantine.holds(slot))
+    }
+
+    /// Takes a free slot even if it is in quarantine.
+    pub(super) fn allocate_quarantined(&mut self) -> Option<u32> {
         self.free.pop_first().map(|slot| self.mark_allocated(slot))
     }
 
@@ -260,7 +275,7 @@ impl Slots {
 
     /// Whether a slot can be allocated without growing the file.
     pub fn has_free(&self) -> bool {
-        !self.free.is_empty()
+        self.first_free().is_some()
     }
 
     /// Slots that can still be allocated.

@@ -344,3 +344,48 @@ fn no_read_bypasses_the_device_limits() {
     }
     assert!(device(Limits::default()).is_unlimited());
 }
+
+#[test]
+fn only_unlimited_flash_in_service_is_read_directly() {
+    let open = |tier, limits| open(&SimClock::new(1), tier, limits);
+    let delayed = Limits { latency: Duration::from_millis(1), ..Limits::default() };
+    assert!(open(Tier::Hdd, Limits::default()).lease(None).is_none());
+    assert!(open(Tier::Nvme, delayed).lease(None).is_none());
+    let flash = open(Tier::Ssd, Limits::default());
+    assert!(flash.lease(None).is_some());
+    flash.service.pause("the test pauses it");
+    assert!(flash.lease(None).is_none());
+}
+
+#[test]
+fn a_full_device_waits_for_the_lease_on_its_last_slot_and_then_grants_no_more() {
+    let releases: [fn(&Device); 2] =
+        [|device| device.release(3), |device| device.slots().keep(Default::default(), 3, 0)];
+    for release in releases {
+        let clock = SimClock::new(1);
+        let mut device = open(&clock, Tier::Ssd, Limits::default());
+        device.time = clock;
+        while device.allocate().is_ok() {}
+        let leased_until = device.time.now() + tidewater_proto::locations::LEASE;
+        device.lease(None).unwrap();
+        release(&device);
+        assert_eq!(device.room().0, 1, "the slot counts as free");
+        assert_eq!(device.try_allocate(), None, "INV-LOCATION");
+        assert_eq!(device.allocate().unwrap(), 3);
+        assert!(device.time.now() >= leased_until, "INV-LOCATION");
+        assert!(device.lease(None).is_none());
+    }
+}
+
+#[test]
+fn a_restarted_device_allocates_no_slot_for_the_length_of_a_lease() {
+    let clock = SimClock::new(1);
+    let mut device = open(&clock, Tier::Ssd, Limits::default());
+    device.time = clock;
+    let leased_until = device.time.now() + tidewater_proto::locations::LEASE;
+    device.assume_lease();
+    assert_eq!(device.try_allocate(), None, "INV-LOCATION");
+    device.allocate().unwrap();
+    assert!(device.time.now() >= leased_until, "INV-LOCATION");
+    assert!(device.try_allocate().is_some());
+}

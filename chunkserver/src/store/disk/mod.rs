@@ -3,7 +3,6 @@
 mod host;
 mod real;
 mod sim;
-mod uring_read;
 mod uring_write;
 
 use std::{
@@ -20,7 +19,6 @@ use rustix::io::Errno;
 pub use real::RealDisk;
 pub(crate) use sim::Tick;
 pub use sim::{Keep, SimClock, SimDisk};
-pub(crate) use uring_read::ReadRing;
 
 /// The disk operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,6 +196,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
 
     /// The file descriptor, if reads may bypass this trait.
     fn direct(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
+
+    /// The absolute path of the directory in which another process can open the file, if any.
+    fn directory(&self) -> Option<PathBuf> {
         None
     }
 }

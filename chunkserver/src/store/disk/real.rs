@@ -191,6 +191,10 @@ impl DiskFile for RealFile {
     fn direct(&self) -> Option<BorrowedFd<'_>> {
         Some(self.file.as_fd())
     }
+
+    fn directory(&self) -> Option<PathBuf> {
+        std::path::absolute(self.path.parent()?).ok()
+    }
 }
 
 fn write_pieces(file: &File, mut offset: u64, pieces: &[IoSlice<'_>]) -> io::Result<()> {

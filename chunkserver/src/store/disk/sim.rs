@@ -275,6 +275,10 @@ impl Disk for SimDisk {
 }
 
 impl DiskFile for SimFile {
+    fn directory(&self) -> Option<std::path::PathBuf> {
+        Some(self.disk.label.clone().into())
+    }
+
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         assert_aligned(offset, buf);
         let bytes = self.bytes()?;

@@ -4,6 +4,7 @@
 use std::{cell::RefCell, io, os::fd::AsRawFd};
 
 use io_uring::{IoUring, opcode, types};
+use tidewater_proto::read_ring::is_transient;
 
 use super::Part;
 
@@ -75,12 +76,6 @@ fn wait(ring: &mut IoUring, want: usize) {
     while let Err(error) = ring.submit_and_wait(want) {
         assert!(is_transient(&error), "io_uring failed with writes under way: {error}");
     }
-}
-
-/// Whether `io_uring_enter(2)` should be retried: it was interrupted or briefly lacked resources.
-pub(super) fn is_transient(error: &io::Error) -> bool {
-    use io::ErrorKind::{Interrupted, ResourceBusy, WouldBlock};
-    matches!(error.kind(), Interrupted | ResourceBusy | WouldBlock)
 }
 
 #[cfg(test)]

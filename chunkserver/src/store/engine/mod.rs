@@ -39,6 +39,7 @@ mod disk_time;
 mod fragments;
 mod holds;
 mod journal;
+mod locations;
 mod moves;
 mod overlay;
 mod pacing;
@@ -64,7 +65,6 @@ use tidewater_proto::{
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
     peer::Past,
 };
-use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::store::{
     catalog::{
@@ -276,13 +276,8 @@ impl ShardStore {
     /// # Errors
     ///
     /// Fails if no file descriptor is available.
-    #[allow(unsafe_code, reason = "registers an eventfd with the runtime")]
     pub fn ready(&self) -> io::Result<Ready> {
-        let fetched = self.reads.signal()?;
-        let fetched =
-            // SAFETY: an owned descriptor stays open and the same for as long as it is owned.
-            fetched.map(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) });
-        let fetched = fetched.transpose()?;
+        let fetched = self.reads.signal()?.map(tidewater_proto::read_ring::watch).transpose()?;
         Ok(Ready { reports: self.inbox.notifier(), fetched })
     }
 

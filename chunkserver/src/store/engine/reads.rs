@@ -23,7 +23,7 @@ use super::{
 use crate::hash::IntegerHash;
 use crate::store::{
     Device, Store,
-    catalog::Deferred,
+    catalog::{Deferred, rows::ChunkRow},
     destage::Changed,
     executor::{Inbox, WorkerPool},
     overlay::{Look, look, patch},
@@ -124,7 +124,7 @@ impl Reads {
     }
 
     /// Records a client's read, issued when `last` was the newest journal record.
-    pub(super) fn note_client_read(&mut self, last: Ticket) {
+    pub(crate) fn note_client_read(&mut self, last: Ticket) {
         self.reading_until = Ticket(last.0 + READING_RECORDS);
     }
 
@@ -358,6 +358,11 @@ impl Reads {
         // A tier move changes the device but not the sequence.
         (row.changed == mapped.changed && row.place.map(|place| place.device) == mapped.device)
             .then(|| Arc::clone(row))
+    }
+
+    /// Reads a chunk's row from the catalog, unless that would block the shard's thread for long.
+    pub(super) fn newest_row(&self, replica: ReplicaId, chunk: u32) -> Option<ChunkRow> {
+        self.locator.is_quick(true).then(|| self.locator.read(replica, chunk, None)).flatten()
     }
 
     /// Replaces or drops the cached row of a chunk.

@@ -3,14 +3,13 @@
 
 use std::{collections::HashMap, io, ops::Range, os::fd::OwnedFd, sync::Arc};
 
-use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
+use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES, read_ring::ReadRing};
 
 use crate::hash::IntegerHash;
 use crate::store::{
     deadline::Begun,
     device::{Device, DeviceError, slot_offset},
     directory::Store,
-    disk::ReadRing,
     read::{
         reader::{Found, Job, Report, Runs, hole, runs, verified},
         row::CachedRow,

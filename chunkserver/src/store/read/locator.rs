@@ -9,10 +9,12 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::ids::Sequence;
+use tidewater_proto::ids::{ReplicaId, Sequence};
 
 use super::{reader::Job, row::CachedRow};
-use crate::store::{directory::Store, executor::Worker, promptness::Promptness};
+use crate::store::{
+    catalog::rows::ChunkRow, directory::Store, executor::Worker, promptness::Promptness,
+};
 
 /// The longest mean duration of look-ups that memory serves. A thread hand-off costs about as much.
 const IN_MEMORY: Duration = Duration::from_micros(20);
@@ -91,13 +93,24 @@ impl Locator {
 
     /// Runs a look-up on the calling thread.
     pub(crate) fn locate(&self, Lookup { job, changed }: Lookup) -> Located {
+        let row = self.read(job.replica, job.chunk, changed);
+        Located { job, row: row.map(|row| Arc::new((&row).into())) }
+    }
+
+    /// Reads a row, and measures the time that this takes. See [`Lookup::changed`].
+    pub(crate) fn read(
+        &self,
+        replica: ReplicaId,
+        chunk: u32,
+        changed: Option<Sequence>,
+    ) -> Option<ChunkRow> {
         let began = self.store.time.now();
-        let row = self.store.chunk_rows.read(job.replica, job.chunk, changed);
+        let row = self.store.chunk_rows.read(replica, chunk, changed);
         let ended = self.store.time.now();
         let Latency { promptness, mean_ns } = &*self.latency;
         promptness.record(began, ended);
         let sample = ended.saturating_sub(began).min(SAMPLE_MAX).as_nanos() as u64;
         mean_ns.store((mean_ns.load(Relaxed) * (SAMPLES - 1) + sample) / SAMPLES, Relaxed);
-        Located { job, row: row.ok().flatten().map(|row| Arc::new((&row).into())) }
+        row.ok().flatten()
     }
 }

@@ -46,6 +46,7 @@ fn attachment(world: &World) -> rpc::Attachment {
         volume: VOLUME.0,
         token: world.token.0,
         ready: true,
+        handover: world.handover.into(),
         ..rpc::Attachment::default()
     }
 }

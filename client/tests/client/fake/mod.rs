@@ -54,6 +54,7 @@ pub(crate) struct World {
     pub(crate) addresses: BTreeMap<ServerId, SocketAddr>,
     pub(crate) token: Token,
     pub(crate) attached: bool,
+    pub(crate) handover: rpc::HandoverStage,
     /// If set, attach fails as though the primaries never acknowledged the token, and stores its idempotency
     /// key here.
     pub(crate) unready: Option<String>,
@@ -94,6 +95,7 @@ impl Fake {
             addresses: BTreeMap::new(),
             token: Token(5),
             attached: true,
+            handover: rpc::HandoverStage::None,
             unready: None,
             durability: rpc::Durability::Sync,
             size: SIZE,

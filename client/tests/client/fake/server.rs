@@ -135,6 +135,7 @@ fn apply(world: &mut World, index: u32, request: &Request<Payload>) -> Reply {
         Action::ReadSnapshot { .. }
         | Action::MapSnapshot { .. }
         | Action::CopyUp { .. }
+        | Action::Locate(_)
         | Action::Copy { .. } => Reply::Refused(Refusal::Invalid),
     }
 }

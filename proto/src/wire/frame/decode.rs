@@ -39,8 +39,8 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
     match header.kind {
         kind::HELLO => Ok(Frame::Hello(decoder.message()?)),
         kind::WELCOME => Ok(Frame::Welcome(decoder.message()?)),
-        kind::READ..=kind::COPY_UP => decoder.request(),
-        kind::DONE..=kind::PARTLY_INHERITED => decoder.reply(),
+        kind::READ..=kind::LOCATE => decoder.request(),
+        kind::DONE..=kind::LOCATED => decoder.reply(),
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
@@ -145,6 +145,7 @@ impl Decoder<'_> {
                 let extent = self.extent()?;
                 Action::CopyUp { extent, data: self.data(extent)? }
             }
+            kind::LOCATE => Action::Locate(Box::new(self.message()?)),
             _ => Action::Extents { extent: self.extent()? },
         };
         let request = Request {
@@ -190,6 +191,7 @@ impl Decoder<'_> {
                 let own = Payload { data: self.payload, sums: self.body.slice(BlockSet::BYTES..) };
                 Reply::PartlyInherited(Box::new((BlockSet::from_bytes(inherited), own)))
             }
+            kind::LOCATED => Reply::Located(Box::new(self.message()?)),
             kind::RUNS => Reply::Extents(self.runs()?),
             _ => Reply::Refused(self.refusal()?),
         };

@@ -136,6 +136,10 @@ impl Encoder {
                 self.data(data);
                 kind::COPY_UP
             }
+            Action::Locate(body) => {
+                self.body = body.encode_to_vec().into();
+                kind::LOCATE
+            }
             // No frame has this kind, so the receiver rejects it.
             Action::Copy { .. } => 0,
         };
@@ -151,6 +155,10 @@ impl Encoder {
             Reply::Data(payload) => {
                 self.data(payload);
                 kind::DATA
+            }
+            Reply::Located(body) => {
+                self.body = body.encode_to_vec().into();
+                kind::LOCATED
             }
             Reply::Differs => kind::DIFFERS,
             Reply::Inherited => kind::INHERITED,

@@ -9,9 +9,9 @@ use std::{
 
 use io_uring::{IoUring, opcode, types};
 use rustix::event::EventfdFlags;
-use tidewater_proto::aligned::AlignedBuf;
+use tokio::io::{Interest, unix::AsyncFd};
 
-use super::uring_write::is_transient;
+use crate::aligned::AlignedBuf;
 
 /// Maximum reads in flight.
 const DEPTH: usize = 256;
@@ -21,7 +21,7 @@ const GROUP: usize = 4;
 const LONE_WAIT: types::Timespec = types::Timespec::new().nsec(10_000_000);
 
 /// A read ring that must be created, used and dropped on one thread.
-pub(crate) struct ReadRing {
+pub struct ReadRing {
     ring: IoUring,
     /// In-flight reads, indexed by their `user_data`.
     flights: Vec<Option<Flight>>,
@@ -46,12 +46,12 @@ impl std::fmt::Debug for ReadRing {
 
 impl ReadRing {
     /// Creates the eventfd for completion signals.
-    pub(crate) fn event() -> io::Result<OwnedFd> {
+    pub fn event() -> io::Result<OwnedFd> {
         Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)
     }
 
     /// A ring that signals `event`.
-    pub(crate) fn new(event: OwnedFd) -> io::Result<Self> {
+    pub fn new(event: OwnedFd) -> io::Result<Self> {
         // Completions are dealt with when this thread asks, rather than by interrupting it (Linux 6.1).
         let ring = IoUring::builder()
             .setup_single_issuer()
@@ -71,23 +71,23 @@ impl ReadRing {
     }
 
     /// Number of further reads that can be queued.
-    pub(crate) fn room(&self) -> usize {
+    pub fn room(&self) -> usize {
         self.free.len()
     }
 
     /// Reads begun and not yet taken.
-    pub(crate) fn in_flight(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         DEPTH - self.free.len()
     }
 
     /// The eventfd that signals completed reads.
-    pub(crate) fn signal(&self) -> BorrowedFd<'_> {
+    pub fn signal(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
 
     /// Queues a read that fills `buf`. There must be [`room`](Self::room), and `file` must stay open until the
     /// read is taken.
-    pub(crate) fn push(&mut self, file: RawFd, offset: u64, buf: AlignedBuf, tag: u64) {
+    pub fn push(&mut self, file: RawFd, offset: u64, buf: AlignedBuf, tag: u64) {
         self.is_overdue &= self.in_flight() > 0;
         let index = self.free.pop().expect("the caller asked for room");
         let flight = self.flights[index as usize].insert(Flight { tag, buf });
@@ -106,20 +106,20 @@ impl ReadRing {
     }
 
     /// Submits queued reads.
-    pub(crate) fn submit(&mut self) {
+    pub fn submit(&mut self) {
         if self.queued > 0 {
             self.enter(0);
         }
     }
 
     /// Whether one read is in flight, and [`finish_lone`](Self::finish_lone) has not given up on it.
-    pub(crate) fn is_lone(&self) -> bool {
+    pub fn is_lone(&self) -> bool {
         self.in_flight() == 1 && !self.is_overdue
     }
 
     /// Submits the only read in flight, and blocks until it completes or [`LONE_WAIT`] has passed. The eventfd is not
     /// signalled meanwhile, so the caller must then [`take`](Self::take) the read.
-    pub(crate) fn finish_lone(&mut self) {
+    pub fn finish_lone(&mut self) {
         assert_eq!(self.in_flight(), 1, "another read would lose its signal");
         self.ring.completion().disable_eventfd();
         if self.ring.completion().is_empty() {
@@ -149,7 +149,7 @@ impl ReadRing {
     }
 
     /// Returns the tag and result of the next completed read.
-    pub(crate) fn take(&mut self) -> Option<(u64, io::Result<AlignedBuf>)> {
+    pub fn take(&mut self) -> Option<(u64, io::Result<AlignedBuf>)> {
         if self.ring.submission().taskrun() {
             self.enter(0);
         }
@@ -177,6 +177,18 @@ impl Drop for ReadRing {
     }
 }
 
+/// Whether `io_uring_enter(2)` should be retried: it was interrupted or briefly lacked resources.
+pub fn is_transient(error: &io::Error) -> bool {
+    use io::ErrorKind::{Interrupted, ResourceBusy, WouldBlock};
+    matches!(error.kind(), Interrupted | ResourceBusy | WouldBlock)
+}
+
+/// Registers `file`, such as a ring's eventfd, with the current thread's runtime, for reading only.
+pub fn watch(file: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an owned descriptor stays open and unchanged for as long as the `AsyncFd` exists.
+    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{io::Write as _, os::unix::fs::FileExt, sync::mpsc, thread, time::Duration};
@@ -186,7 +198,7 @@ mod tests {
     fn ring() -> Option<ReadRing> {
         let ring = ReadRing::new(ReadRing::event().expect("an event")).ok();
         if ring.is_none() {
-            tidewater_proto::testing::skip_on_this_kernel("this kernel has no such io_uring");
+            crate::testing::skip_on_this_kernel("this kernel has no such io_uring");
         }
         ring
     }

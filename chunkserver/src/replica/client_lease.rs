@@ -1,0 +1,46 @@
+//! The lease under which an exclusive holder reads without asking the primary: inherited blocks from a clone's parent,
+//! and stored blocks from a local disk. The primary reports a newer token only after the lease has ended (INV-FENCE).
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use tidewater_proto::{ids::Epoch, locations::LEASE};
+
+use super::{Replica, Time};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct ClientLease {
+    leased_until: Time,
+    /// The end of the leases that were granted under older tokens. Renewals under the current token do not extend it.
+    fenced_at: Time,
+}
+
+impl ClientLease {
+    pub(super) fn grant(&mut self, now: Time) {
+        self.leased_until = now.after(LEASE);
+    }
+
+    /// Must be called when the token rises.
+    pub(super) fn fence(&mut self) {
+        self.fenced_at = self.leased_until;
+    }
+
+    /// Whether the holder of an older token may still read.
+    pub(super) fn has_older_lease(&self, now: Time) -> bool {
+        now < self.fenced_at
+    }
+}
+
+impl<P: Clone> Replica<P> {
+    /// The lease of a new primary. Grants are not replicated, so it assumes that its predecessor made one just now.
+    pub(super) fn assumed_client_lease(&self, now: Time) -> ClientLease {
+        let mut lease = ClientLease::default();
+        // The first primary of a segment has no predecessor.
+        if let Some(record) = self.record.as_ref().filter(|record| record.epoch > Epoch(1)) {
+            lease.grant(now);
+            let is_reported = record.active.is_some_and(|(_, token)| token == record.token);
+            if !is_reported {
+                lease.fence();
+            }
+        }
+        lease
+    }
+}

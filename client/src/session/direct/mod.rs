@@ -1,0 +1,281 @@
+//! Reads a local primary's replica from its disk, without the chunkserver. See docs/internals/direct-reads.md.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `locations` | the pure state of one segment: locations, checksums and leases |
+//! | `renewal` | the background task that talks to the primaries, and opens and closes files |
+//! | `disks`, `ring` | the slot files and their reads |
+//!
+//! No read waits for a location or a lease. Whenever one is missing or a direct read fails, the router asks the primary.
+
+mod disks;
+mod locations;
+mod renewal;
+mod ring;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    io,
+    rc::Rc,
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    geometry::{BLOCK_BYTES, Extent},
+    peer::Action as Ask,
+    rpc,
+    snapshot::{LIVE, id_at},
+};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::timeout,
+};
+
+pub(super) use self::disks::HostDisks;
+#[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
+pub use self::disks::{Disks, SlotFile};
+use self::locations::{Locations, Plan};
+pub(super) use self::renewal::renew_leases;
+use super::{
+    absent::BootTime,
+    dial::Dial,
+    list::{Entry, List},
+    ownership::State,
+    router::Router,
+};
+
+/// The chunks whose locations a process remembers, at about 2.2 KiB each (INV-BOUND).
+static MEMORY: Semaphore = Semaphore::const_new(16_384);
+
+/// A segment's lease is renewed in each period in which the segment has this many reads. Fewer would not repay the request.
+const BUSY_READS: u32 = 8;
+/// Two periods are shorter than a lease, so the lease of a busy segment does not lapse.
+const PERIOD_US: u64 = 100_000;
+/// The time after which a read goes to the primary instead.
+const DEADLINE: Duration = Duration::from_millis(200);
+/// The time without direct reads of a segment after a failure, or after the primary has granted nothing.
+const PAUSE_US: u64 = 2_000_000;
+/// The reads that may bypass the fair queue of a shared device at a time, and the size of each.
+const SHARED_READS_MAX: usize = 4;
+const SHARED_BYTES_MAX: u64 = 64 << 10;
+
+/// A segment with a local primary that has recently been busy.
+struct Segment {
+    locations: RefCell<Locations>,
+    /// The open slot files, by device.
+    files: RefCell<BTreeMap<u32, Rc<dyn SlotFile>>>,
+    paused_until: Cell<BootTime>,
+    /// Asks the segment's task for a request.
+    due: Notify,
+}
+
+impl Segment {
+    fn close_files(&self) {
+        self.locations.borrow_mut().end_leases();
+        self.files.take();
+    }
+
+    fn pause(&self, until: BootTime) {
+        self.close_files();
+        self.paused_until.set(until);
+    }
+}
+
+/// The reads of each segment in the current period.
+#[derive(Default)]
+struct Activity {
+    since: BootTime,
+    reads: BTreeMap<u32, u32>,
+}
+
+impl Activity {
+    /// Counts a read, and returns whether it has made its segment busy.
+    fn count(&mut self, segment: u32, now: BootTime) -> bool {
+        if now >= self.since + PERIOD_US {
+            self.since = now;
+            self.reads.clear();
+        }
+        let reads = self.reads.entry(segment).or_default();
+        *reads += 1;
+        *reads == BUSY_READS
+    }
+}
+
+/// The direct reads of a session whose data no other session can change: an exclusive holder, or a snapshot's reader.
+pub(super) struct Direct {
+    disks: Rc<dyn Disks>,
+    snapshot: Option<rpc::Snapshot>,
+    activity: RefCell<Activity>,
+    segments: RefCell<BTreeMap<u32, Rc<Segment>>>,
+    /// The new segments that have no task yet.
+    unstarted: RefCell<Vec<u32>>,
+    added: Notify,
+    /// The changes in flight, also to segments that are not busy yet.
+    changes: List<(u32, Extent)>,
+    /// The segments in which a failed write may still take effect. They are never read directly again.
+    in_doubt: RefCell<BTreeSet<u32>>,
+    reads: List<()>,
+}
+
+/// A change in flight. Its outcome counts as unknown unless it is [settled](Self::settle).
+pub(super) struct Change<'a> {
+    unsettled: Option<&'a Direct>,
+    segment: u32,
+    _listed: Entry<'a, (u32, Extent)>,
+}
+
+impl Change<'_> {
+    /// Records that the change has taken effect, or never will.
+    pub(super) fn settle(&mut self) {
+        self.unsettled = None;
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        if let Some(direct) = self.unsettled {
+            direct.in_doubt.borrow_mut().insert(self.segment);
+        }
+    }
+}
+
+/// A read that has a location and a lease.
+pub(super) struct Located<'a> {
+    segment: Rc<Segment>,
+    file: Rc<dyn SlotFile>,
+    extent: Extent,
+    plan: Plan,
+    began: BootTime,
+    _listed: Entry<'a, ()>,
+}
+
+impl Direct {
+    pub(super) fn new(disks: Rc<dyn Disks>, snapshot: Option<rpc::Snapshot>) -> Self {
+        Self {
+            disks,
+            snapshot,
+            activity: RefCell::default(),
+            segments: RefCell::default(),
+            unstarted: RefCell::default(),
+            added: Notify::new(),
+            changes: List::default(),
+            in_doubt: RefCell::default(),
+            reads: List::default(),
+        }
+    }
+
+    /// Must precede every request. The result must live until the request has ended.
+    pub(super) fn begin_change(&self, segment: u32, ask: &Ask<Payload>) -> Option<Change<'_>> {
+        // A copy-up changes only inherited blocks, which have no location, and keeps their contents.
+        let (Ask::Write { extent, .. } | Ask::Zero { extent, .. } | Ask::Compare { extent, .. }) =
+            *ask
+        else {
+            return None;
+        };
+        if let Some(known) = self.segments.borrow().get(&segment) {
+            known.locations.borrow_mut().forget(extent);
+        }
+        let listed = self.changes.insert((segment, extent));
+        Some(Change { unsettled: Some(self), segment, _listed: listed })
+    }
+
+    /// Returns the direct read that can replace a request, if any.
+    pub(super) fn locate<D: Dial>(
+        &self,
+        router: &Router<D>,
+        index: u32,
+        ask: &Ask<Payload>,
+    ) -> Option<Located<'_>> {
+        let (snapshot, extent) = match *ask {
+            Ask::Read { extent } => (LIVE, extent),
+            Ask::ReadSnapshot { snapshot, extent } => (snapshot, extent),
+            _ => return None,
+        };
+        if snapshot != id_at(self.snapshot.as_ref(), index)
+            || extent.chunks().len() > 1
+            || !is_holder(router)
+            || self.in_doubt.borrow().contains(&index)
+        {
+            return None;
+        }
+        let now = router.map.now();
+        let is_due = self.activity.borrow_mut().count(index, now);
+        if is_due && router.local_primary(index).is_some() {
+            self.add(index, snapshot);
+        }
+        let segment = Rc::clone(self.segments.borrow().get(&index)?);
+        if now < segment.paused_until.get() {
+            return None;
+        }
+        let plan = segment.locations.borrow_mut().plan(extent, now);
+        if is_due || segment.locations.borrow().has_full_request() {
+            segment.due.notify_one();
+        }
+        let is_light = self.reads.len() < SHARED_READS_MAX && extent.len() <= SHARED_BYTES_MAX;
+        let plan = plan.filter(|plan| is_light || !plan.is_shared)?;
+        let file = Rc::clone(segment.files.borrow().get(&plan.device)?);
+        Some(Located { segment, file, extent, plan, began: now, _listed: self.reads.insert(()) })
+    }
+
+    fn add(&self, index: u32, snapshot: u64) {
+        self.segments.borrow_mut().entry(index).or_insert_with(|| {
+            self.unstarted.borrow_mut().push(index);
+            self.added.notify_one();
+            Rc::new(Segment {
+                locations: RefCell::new(Locations::new(snapshot, &MEMORY)),
+                files: RefCell::default(),
+                paused_until: Cell::new(0),
+                due: Notify::new(),
+            })
+        });
+    }
+
+    /// Closes the files and frees the locations of a session that has ended.
+    pub(super) fn close(&self) {
+        self.unstarted.take();
+        self.segments.take();
+    }
+}
+
+/// Whether the session has its lock. The destination of a handover does not, while the source still writes.
+fn is_holder<D: Dial>(router: &Router<D>) -> bool {
+    router.lock.ownership().state == State::Holding && !router.lock.is_fenced()
+}
+
+impl Located<'_> {
+    /// Reads and verifies the data. Returns `None` if the primary must be asked instead.
+    pub(super) async fn read<D: Dial>(self, router: &Router<D>) -> Option<Payload> {
+        let Self { segment, file, extent, plan, began, .. } = &self;
+        let blocks = Extent::of_blocks(extent.blocks());
+        let result = timeout(DEADLINE, file.read(plan.offset, blocks.len() as usize)).await;
+        let now = router.map.now();
+        let data = match result.map_err(io::Error::from).flatten() {
+            Ok(data) => data,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+            Err(error) => {
+                tracing::debug!(%error, "a direct read failed; reading through the primary");
+                segment.pause(now + PAUSE_US);
+                return None;
+            }
+        };
+        // INV-LOCATION: the process may have been paused, and the disk may have been read after the lease ended.
+        if now >= plan.until || !is_holder(router) {
+            return None;
+        }
+        let found = Payload { data, sums: plan.sums.clone() };
+        let mut locations = segment.locations.borrow_mut();
+        // INV-SUM: only the primary can tell a moved block from a corrupt one, and repair it.
+        if found.verify(blocks).is_err() {
+            locations.forget(*extent);
+            return None;
+        }
+        locations.count_read(plan, (now - began) as u32);
+        if blocks == *extent {
+            return Some(found);
+        }
+        let start = (extent.offset() % BLOCK_BYTES) as usize;
+        Some(Payload::new(*extent, found.data.slice(start..start + extent.len() as usize)))
+    }
+}
