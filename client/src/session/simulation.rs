@@ -2,7 +2,9 @@
 //!
 //! Everything runs in the caller's `LocalSet`, and is deterministic if tokio's clock is paused.
 
-use std::{cell::RefCell, io, net::SocketAddr, num::NonZeroUsize, rc::Rc, sync::Arc};
+use std::{
+    cell::RefCell, io, net::SocketAddr, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration,
+};
 
 use futures::{
     StreamExt as _,
@@ -82,6 +84,11 @@ pub trait Host {
     /// The servers' disks, if the session may read some of them directly.
     fn disks(&self) -> Option<Rc<dyn Disks>> {
         None
+    }
+
+    /// The time that the lease clock has failed to count. Only a planted bug loses any.
+    fn lost_time(&self) -> Duration {
+        Duration::ZERO
     }
 }
 
@@ -197,12 +204,14 @@ impl HostedSession {
         let adapter = Adapter { host, cluster };
         Box::pin(async move {
             let booted_at = Instant::now();
+            let host = Rc::clone(&adapter.host);
+            let uptime = move || booted_at.elapsed().saturating_sub(host.lost_time());
             let environment = Environment {
                 dial: adapter.clone(),
                 disks: adapter.host.disks(),
                 control: Rc::new(adapter.clone()),
                 random: Box::new(SmallRng::seed_from_u64(seed)),
-                boot_time: Box::new(move || booted_at.elapsed().as_micros() as u64),
+                boot_time: Box::new(move || uptime().as_micros() as u64),
                 heartbeats_to: None,
                 offload: Arc::new(Offload::new(Some(NonZeroUsize::MIN))),
                 reports: Arc::default(),
