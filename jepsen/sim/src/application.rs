@@ -84,6 +84,9 @@ impl World {
         if self.erasure.enabled {
             operation = self.let_chunks_cool(operation);
         }
+        if self.direct.enabled {
+            operation = self.favour_reads(operation);
+        }
         let mut registers = operation.register..operation.register + operation.span;
         if registers.any(|register| self.overwrites.erases(self.settings.layout.offset(register))) {
             operation.op = Op::Read;
@@ -296,7 +299,8 @@ impl World {
         }
         // A rush starts operations during the pause, which then continues.
         if !self.erasure.enabled || own.wakes_at <= now {
-            own.wakes_at = now + self.random.until_next(THINK);
+            let think = self.direct.burst_think_time(now).unwrap_or(THINK);
+            own.wakes_at = now + self.random.until_next(think);
             self.queue.put_at(own.wakes_at, Event::Wake { client, process });
         }
     }
@@ -334,6 +338,7 @@ impl World {
         };
         let token = session.token().0 as i64;
         self.history.attach(now, process, Kind::Ok, Some(session.id().0), Some(token));
+        self.direct.checker.attached(session.token());
         own.session = Some(session);
         // Earliest time at which this client takes the volume back after being fenced.
         let lasts = self.random.within(10 * SECOND..60 * SECOND);

@@ -17,6 +17,7 @@ use crate::{
     application::Process,
     client_calls::Caller,
     client_links::ClientLinks,
+    direct::CURRENT_RUN,
     machines::Output,
     meta::Call,
     net::Site,
@@ -69,6 +70,11 @@ impl Client {
         self.session.as_ref().is_some_and(|session| !session.is_fenced())
     }
 
+    /// The range of a request in flight.
+    pub(crate) fn part_of(&self, run: u64) -> Part {
+        self.runs[&run].1.part
+    }
+
     /// When each request in flight began.
     pub(crate) fn waits(&self) -> impl Iterator<Item = Micros> {
         self.runs.values().map(|&(since, _)| since)
@@ -115,7 +121,7 @@ impl World {
             };
             Output::Done { run, result }
         };
-        self.machines.spawn(client, Box::pin(task));
+        self.machines.spawn(client, Box::pin(CURRENT_RUN.scope(run, task)));
         true
     }
 
@@ -130,20 +136,22 @@ impl World {
                 }
                 self.call(Site::Client(client), Call::Client(Caller { client, ask }, request));
             }
+            Output::DiskRead(read) => self.begin_disk_read(client, read),
             Output::Attached(opened) => self.attach_ended(client, opened.ok()),
             Output::Done { run, result } => self.finish_run(client, run, result),
         }
     }
 
-    fn finish_run(&mut self, client: u32, run: u64, result: Result<Option<Reply>, BlockError>) {
+    fn finish_run(&mut self, client: u32, number: u64, result: Result<Option<Reply>, BlockError>) {
         let runs = &mut self.clients[client as usize].runs;
-        let (_, run) = runs.remove(&run).expect("a request ends once");
+        let (_, run) = runs.remove(&number).expect("a request ends once");
         let Run { process, part, .. } = run;
         let done = match result {
             Ok(Some(reply)) => PartDone::Reply(reply),
             Ok(None) => PartDone::Hole,
             Err(error) => PartDone::Failed(error.kind, error.outcome),
         };
+        self.check_direct_read(client, number, &done);
         let done = if self.cloned.enabled {
             self.follow_inheritance(client, run, done)
         } else {

@@ -130,13 +130,18 @@ impl World {
         };
         let links = &mut self.clients[client as usize].links;
         let Some(established) = links.servers.get_mut(&server) else { return };
-        let read = established.requests.remove(&id).and_then(|(_, read)| read);
+        let connection = established.connection;
+        let request = established.requests.remove(&id);
+        if let (Reply::Located(located), Some((segment, _))) = (&mut reply, request) {
+            self.observe_locations(server, segment.index, located);
+        }
+        let read = request.and_then(|(_, read)| read);
         if self.mutant == Some(Mutant::UncheckedSums)
             && let (Reply::Data(payload), Some(extent)) = (&mut reply, read)
         {
             *payload = Payload::new(extent, payload.data.clone());
         }
-        self.machines.deliver(established.connection, Frame::Reply { id, reply });
+        self.machines.deliver(connection, Frame::Reply { id, reply });
     }
 
     pub(crate) fn client_closes(&mut self, client: u32, connection: Connection) {

@@ -98,6 +98,15 @@ impl Layout {
     }
 }
 
+/// Whether `data` has a register's sector that belongs elsewhere than at `offset` of the volume.
+pub(crate) fn is_misplaced(offset: u64, data: &[u8]) -> bool {
+    let mut sectors = (offset / SECTOR_BYTES..).zip(data.chunks_exact(SECTOR_BYTES as usize));
+    sectors.any(|(expected, bytes)| {
+        let named = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
+        named != expected && ![UNWRITTEN, FOREIGN].contains(&sector_value(bytes, named))
+    })
+}
+
 fn words(sector: u64, value: RegisterValue) -> impl Iterator<Item = u64> {
     let mixed = (value as u64 ^ sector.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let rest = (2..SECTOR_BYTES / 8).map(move |at| mixed.wrapping_mul(at));

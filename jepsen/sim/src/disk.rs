@@ -2,13 +2,16 @@
 
 use std::{
     collections::VecDeque,
-    io::IoSlice,
+    io::{self, IoSlice},
     ops::Range,
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
+use bytes::Bytes;
 use tidewater_chunkserver::store::{
-    Backends, Execution, Identity, OpenError, Store, StoreConfig,
+    Backends, Execution, HostTime as _, Identity, OpenError, Store, StoreConfig,
     catalog::SimCatalog,
     device::Tier,
     disk::{Disk, DiskError, DiskFile, DiskOp, Keep, Mode, SimClock, SimDisk},
@@ -17,6 +20,8 @@ use tidewater_chunkserver::store::{
 use tidewater_proto::{
     aligned::{ALIGN_BYTES, AlignedBuf},
     ids::ServerId,
+    locations::SLOTS_FILE,
+    rpc,
 };
 
 use crate::{
@@ -28,6 +33,8 @@ use crate::{
 
 /// Size in bytes of a server's device.
 pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
+/// The directory of the device in the slower tier.
+const LOWER_LABEL: &str = "lower";
 /// Overlay of a server: small, so that it is destaged often.
 const OVERLAY_BYTES: u64 = 256 << 10;
 const JOURNAL: Shape = Shape { files: 4, file_bytes: 128 << 10 };
@@ -208,7 +215,7 @@ impl FaultyFile {
                 return Err(DiskError::Io {
                     op,
                     path: self.name.clone().into(),
-                    source: std::io::Error::other("sick"),
+                    source: io::Error::other("sick"),
                 });
             }
             (Some(Sickness::Paused), _) => return Err(DiskError::Abandoned),
@@ -229,6 +236,10 @@ impl FaultyFile {
 }
 
 impl DiskFile for FaultyFile {
+    fn directory(&self) -> Option<PathBuf> {
+        self.file.directory()
+    }
+
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         self.check_sickness(DiskOp::Read)?;
         self.file.read_at(offset, buf)
@@ -326,7 +337,7 @@ impl Disks {
         Self {
             journal: FaultyDisk::new(SimDisk::new(&power, "journal")),
             device: FaultyDisk::new(SimDisk::new(&power, "device")).sharing_fate(&power),
-            lower: FaultyDisk::new(SimDisk::new(&power, "lower")).sharing_fate(&power),
+            lower: FaultyDisk::new(SimDisk::new(&power, LOWER_LABEL)).sharing_fate(&power),
             catalog: Arc::new(SimCatalog::new(&power)),
             power,
             power_goes_at: None,
@@ -386,6 +397,25 @@ impl Disks {
             self.power.crash_at(u64::MAX);
             self.power.fail_at(u64::MAX, 0);
         }
+    }
+
+    /// Advances the store's clock to `now`. Otherwise that clock moves only while the store sleeps.
+    pub(crate) fn advance_clock(&self, now: Duration) {
+        self.power.sleep(now.saturating_sub(self.power.now()));
+    }
+
+    /// Reads a slot file on behalf of a client.
+    pub(crate) fn read_slots(
+        &self,
+        name: &rpc::SlotFileName,
+        offset: u64,
+        len: usize,
+    ) -> io::Result<Bytes> {
+        let disk = if name.directory == LOWER_LABEL { &self.lower } else { &self.device };
+        let file = disk.open(SLOTS_FILE, Mode::Direct).map_err(io::Error::other)?;
+        let mut data = AlignedBuf::zeroed(len);
+        file.read_at(offset, &mut data).map_err(io::Error::other)?;
+        Ok(data.freeze())
     }
 
     /// Opens the store on these disks.

@@ -29,6 +29,7 @@
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
 //! | `overwrites` | overwrites of whole chunks beside those snapshots |
 //! | `clone` | inherited chunks, and faults aimed at their replacement |
+//! | `direct` | direct reads of the servers' disks, faults aimed at them, and the INV-LOCATION checker |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
 //! | `saturation` | volumes that saturate the links of unequal servers, and the INV-LOAD checker |
@@ -57,6 +58,7 @@ mod client_links;
 mod clock;
 mod clone;
 mod content;
+mod direct;
 mod disk;
 mod erasure;
 mod filters;
@@ -96,6 +98,7 @@ use std::{
 
 pub use background::saturate_budgets;
 pub use content::Layout;
+pub use direct::DirectCoverage;
 pub use erasure::CodingCoverage;
 pub use lasting::Stalls;
 pub use migration::Coverage;

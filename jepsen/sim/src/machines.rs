@@ -6,7 +6,7 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::poll_fn,
     io,
     net::SocketAddr,
@@ -28,10 +28,11 @@ use futures::{
 };
 use tidewater_client::{
     BlockError, MetaCode, MetaError, Open, OpenError,
-    simulation::{self, Host, HostedSession, MetaReply, MetaRequest},
+    simulation::{self, Disks, Host, HostedSession, MetaReply, MetaRequest},
 };
 use tidewater_proto::{
     frame::Frame,
+    header::FEATURE_LOCATE,
     ids::ServerId,
     meta_client::{CallTimeouts, News},
     peer::Reply,
@@ -46,6 +47,7 @@ use tokio::{
 
 use crate::{
     CLUSTER,
+    direct::DiskRead,
     queue::{MS, Micros},
     server_at,
 };
@@ -73,6 +75,7 @@ pub(crate) enum Output {
         request: MetaRequest,
         is_repeated: bool,
     },
+    DiskRead(DiskRead),
     Attached(Result<Rc<HostedSession>, OpenError>),
     Done {
         run: u64,
@@ -90,17 +93,21 @@ struct Ports {
     inboxes: BTreeMap<Connection, mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<u64, oneshot::Sender<Answer>>,
     watches: BTreeMap<u32, mpsc::UnboundedSender<rpc::WatchReply>>,
+    /// Whether sessions may read the servers' disks.
+    shares_disks: bool,
+    /// The time that the lease clock of each client's process has failed to count.
+    lost_time: BTreeMap<u32, Duration>,
 }
 
 /// One client's access to the [`Ports`].
 #[derive(Clone)]
-struct Machine {
+pub(crate) struct Machine {
     client: u32,
     ports: Rc<RefCell<Ports>>,
 }
 
 impl Machine {
-    fn emit(&self, output: Output) {
+    pub(crate) fn emit(&self, output: Output) {
         self.ports.borrow_mut().outputs.push_back((self.client, output));
     }
 
@@ -178,6 +185,14 @@ impl Host for Machine {
         self.ports.borrow_mut().watches.insert(self.client, sender);
         news.map(Ok).boxed_local()
     }
+
+    fn disks(&self) -> Option<Rc<dyn Disks>> {
+        self.ports.borrow().shares_disks.then(|| Rc::new(self.clone()) as Rc<dyn Disks>)
+    }
+
+    fn lost_time(&self) -> Duration {
+        self.ports.borrow().lost_time.get(&self.client).copied().unwrap_or_default()
+    }
 }
 
 /// Set when any session's task becomes runnable.
@@ -198,6 +213,8 @@ impl Wake for Runnable {
 pub(crate) struct Machines {
     /// The tasks of each client's process.
     processes: BTreeMap<u32, LocalSet>,
+    /// The clients whose tasks do not run.
+    paused: BTreeSet<u32>,
     ports: Rc<RefCell<Ports>>,
     runnable: Arc<Runnable>,
     runtime: Runtime,
@@ -211,6 +228,7 @@ impl Machines {
         let runtime = runtime.expect("a runtime without I/O needs no resources");
         Self {
             processes: BTreeMap::new(),
+            paused: BTreeSet::new(),
             ports: Rc::default(),
             runnable: Arc::default(),
             origin: runtime.block_on(async { Instant::now() }),
@@ -244,7 +262,8 @@ impl Machines {
     fn poll_tasks(&mut self) {
         let _entered = self.runtime.enter();
         let waker = Waker::from(Arc::clone(&self.runnable));
-        for tasks in self.processes.values_mut() {
+        let running = self.processes.iter_mut().filter(|(client, _)| !self.paused.contains(client));
+        for (_, tasks) in running {
             let _ = tasks.poll_unpin(&mut Context::from_waker(&waker));
         }
     }
@@ -291,7 +310,29 @@ impl Machines {
     /// Ends the process of `client`, without a detach.
     pub(crate) fn kill(&mut self, client: u32) {
         self.processes.remove(&client);
+        self.ports.borrow_mut().lost_time.remove(&client);
         self.ports.borrow_mut().outputs.retain(|(from, _)| *from != client);
+    }
+
+    /// Stops the tasks of `client`, while its clocks continue. Returns false if it is already paused.
+    pub(crate) fn pause(&mut self, client: u32) -> bool {
+        self.paused.insert(client)
+    }
+
+    pub(crate) fn resume(&mut self, client: u32) {
+        self.paused.remove(&client);
+        self.runnable.is_set.store(true, Relaxed);
+    }
+
+    /// Rounds down to the clock's resolution, so that a clock that loses a pause never runs backwards.
+    pub(crate) fn set_back_lease_clock(&self, client: u32, by: Micros) {
+        *self.ports.borrow_mut().lost_time.entry(client).or_default() +=
+            Duration::from_millis(by / MS);
+    }
+
+    /// Lets later sessions read the servers' disks.
+    pub(crate) fn share_disks(&self) {
+        self.ports.borrow_mut().shares_disks = true;
     }
 
     /// Completes TCP's handshake.
@@ -312,7 +353,11 @@ impl Machines {
 
     /// Answers the `Hello` of a connection.
     pub(crate) fn welcome(&self, connection: Connection) {
-        let welcome = rpc::Welcome { server: connection.server.0, ..Default::default() };
+        let welcome = rpc::Welcome {
+            server: connection.server.0,
+            features: FEATURE_LOCATE,
+            ..Default::default()
+        };
         self.deliver(connection, Frame::Welcome(welcome));
     }
 

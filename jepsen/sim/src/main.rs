@@ -52,6 +52,9 @@ struct Args {
     /// Also encode and thaw the volume, on five to seven servers.
     #[arg(long)]
     erasure: bool,
+    /// Let two exclusive clients read directly from the disks, with take-overs, pauses and corruption during the reads.
+    #[arg(long, conflicts_with_all = ["erasure", "lasting", "two_hosts", "saturation", "full_disks", "sick_disks"])]
+    direct_reads: bool,
     /// Also let another program fill the servers' file systems.
     #[arg(long)]
     full_disks: bool,
@@ -105,6 +108,7 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     let build = match (args.erasure, args.lasting) {
         (true, _) => World::with_coding,
         (false, true) => World::with_lasting_faults,
+        (false, false) if args.direct_reads => World::with_direct_reads,
         (false, false) => World::new,
     };
     let begun = Instant::now();
@@ -157,9 +161,10 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
         let clone = if args.clone { " --clone" } else { "" };
         let full = if args.full_disks { " --full-disks" } else { "" };
         let links = if args.links { " --links" } else { "" };
+        let direct = if args.direct_reads { " --direct-reads" } else { "" };
         let narrow = if args.narrow_links { " --narrow-links" } else { "" };
         format!(
-            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{hosts}{full}{links}{narrow}",
+            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{hosts}{full}{links}{narrow}{direct}",
             plan.command()
         )
     };
@@ -180,10 +185,15 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     let seed = plan.seed;
     let coverage = world.coverage();
     let decisions = world.decisions();
-    let coding =
-        if args.erasure { format!("\n  {}", world.coding_coverage()) } else { String::new() };
+    let scenario = if args.erasure {
+        format!("\n  {}", world.coding_coverage())
+    } else if args.direct_reads {
+        format!("\n  {:?}", world.direct_coverage())
+    } else {
+        String::new()
+    };
     println!(
-        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}, {} recoveries\n  {coverage}; {decisions}{coding}{verdict}",
+        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}, {} recoveries\n  {coverage}; {decisions}{scenario}{verdict}",
         world.recoveries()
     );
     Ok(sum)

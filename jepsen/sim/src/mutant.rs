@@ -45,11 +45,17 @@ pub enum Mutant {
     UnflaggedRecovery,
     /// A server registers an older directory as if it were current.
     UnreportedStaleness,
+    /// A client's lease clock stops while its process is paused.
+    StoppedLeaseClock,
+    /// The renewal of a lease on locations lists no released slots.
+    UnreportedReleases,
+    /// A primary repeats a chunk's previous checksums, although blocks have been written since.
+    StaleLocations,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::LyingDisks,
         Self::ForgedLease,
         Self::AlteredEntry,
@@ -70,11 +76,19 @@ impl Mutant {
         Self::NoProbes,
         Self::UnflaggedRecovery,
         Self::UnreportedStaleness,
+        Self::StoppedLeaseClock,
+        Self::UnreportedReleases,
+        Self::StaleLocations,
     ];
 
     /// Whether the bug shows only under lasting faults.
     pub(crate) fn needs_lasting_faults(self) -> bool {
         matches!(self, Self::NoProbes | Self::UnflaggedRecovery | Self::UnreportedStaleness)
+    }
+
+    /// Whether the bug shows only with direct reads.
+    pub(crate) fn needs_direct_reads(self) -> bool {
+        matches!(self, Self::StoppedLeaseClock | Self::UnreportedReleases | Self::StaleLocations)
     }
 
     /// Whether the bug shows only with erasure coding.

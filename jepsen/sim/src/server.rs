@@ -25,6 +25,7 @@ use crate::{
     address_of,
     clock::DriftingClock,
     content::SEGMENT_BYTES,
+    direct::{LEASE_US, TIER_SPEED},
     disk::{Buffers, CAPACITY_BYTES, Disks},
     meta::Call,
     mutant::Mutant,
@@ -90,6 +91,8 @@ pub(crate) struct Server {
     /// The host is without power.
     powered_off: bool,
     paused_until: Micros,
+    /// When the last leases that the previous process granted to clients end.
+    leases_end: Micros,
     /// Maximum extra latency of disk operations.
     pub(crate) slow_disk: Micros,
     /// A fault may have lost or corrupted data on this server's disks.
@@ -116,6 +119,7 @@ impl Server {
             run: RunId(0),
             powered_off: false,
             paused_until: 0,
+            leases_end: 0,
             slow_disk: 0,
             damaged: false,
             tail_corrupt: false,
@@ -260,6 +264,10 @@ impl World {
         if server.is_up() {
             return;
         }
+        // A production server also waits for those leases before its shards start.
+        if self.direct.enabled && self.queue.now() < server.leases_end {
+            return self.queue.put_at(server.leases_end, Event::Start(id));
+        }
         server.powered_off = false;
         server.paused_until = 0;
         server.life += 1;
@@ -361,6 +369,7 @@ impl World {
                 copies.map(|replica| (replica.id(), replica.commit_point())).collect();
         }
         server.running = None;
+        server.leases_end = self.queue.now() + LEASE_US;
         server.life += 1;
         let keep = match end {
             End::Killed => Keep::All,
@@ -562,7 +571,8 @@ impl World {
             shard.command(ShardCommand::FeatureLevel(level));
             shard.command(ShardCommand::Verify(orders));
             if level > 0 {
-                shard.command(crate::tiering::orders(shard, id, self.queue.now()));
+                let speed = if self.direct.enabled { TIER_SPEED } else { 1 };
+                shard.command(crate::tiering::orders(shard, id, self.queue.now() * speed));
             }
             if self.erasure.purged {
                 self.announce_purge(id);

@@ -36,4 +36,9 @@ impl Settings {
         };
         Self { servers, drift_ppm, layout, exclusive, processes, alone }
     }
+
+    /// Replaces the clients with two that take the volume from each other.
+    pub(crate) fn with_take_overs(self) -> Self {
+        Self { exclusive: true, alone: false, processes: vec![6, 6], ..self }
+    }
 }

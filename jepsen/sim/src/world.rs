@@ -17,6 +17,7 @@ use crate::{
     client_links,
     clock::DriftingClock,
     clone::Cloned,
+    direct::{self, DirectReads},
     erasure::{self, Erasure},
     history::History,
     lasting::Lasting,
@@ -80,6 +81,7 @@ pub(crate) enum Event {
     Migration(Step),
     Snapshot(snapshot::Step),
     Overwrite,
+    Direct(direct::Step),
     Erasure(erasure::Step),
     Links(links::Step),
     Probes { server: ServerId, life: u64, step: probes::Step },
@@ -93,6 +95,7 @@ pub(crate) enum Event {
 enum Scenario {
     Ordinary,
     Coding,
+    DirectReads,
     LastingFaults,
     TwoHosts { lasts: bool },
 }
@@ -111,6 +114,7 @@ pub struct World {
     pub(crate) snapshots: Snapshots,
     pub(crate) overwrites: Overwrites,
     pub(crate) cloned: Cloned,
+    pub(crate) direct: DirectReads,
     pub(crate) links: Links,
     pub(crate) lasting: Lasting,
     pub(crate) recoveries: Recoveries,
@@ -143,6 +147,7 @@ impl World {
         let scenario = match mutant {
             Some(mutant) if mutant.needs_coding() => Scenario::Coding,
             Some(mutant) if mutant.needs_lasting_faults() => Scenario::LastingFaults,
+            Some(mutant) if mutant.needs_direct_reads() => Scenario::DirectReads,
             Some(_) | None => Scenario::Ordinary,
         };
         Self::build(seed, mutant, traces, scenario)
@@ -158,6 +163,11 @@ impl World {
     /// minutes in which faults stay, whatever duration is asked for.
     pub fn with_lasting_faults(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
         Self::build(seed, mutant, traces, Scenario::LastingFaults)
+    }
+
+    /// Like [`new`](Self::new), with two exclusive clients that read in bursts, and directly from the servers' disks.
+    pub fn with_direct_reads(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
+        Self::build(seed, mutant, traces, Scenario::DirectReads)
     }
 
     /// Two storage hosts and a witness, with a volume of two replicas. With `lasts`, the run is like that of
@@ -196,6 +206,9 @@ impl World {
             settings.servers = 2;
             settings.drift_ppm.truncate(2);
         }
+        if scenario == Scenario::DirectReads {
+            settings = settings.with_take_overs();
+        }
         let queue = Queue::default();
         let mut servers = BTreeMap::new();
         for (id, &drift) in (1..).map(ServerId).zip(&settings.drift_ppm) {
@@ -229,6 +242,7 @@ impl World {
             snapshots: Snapshots::default(),
             overwrites: Overwrites::default(),
             cloned: Cloned::default(),
+            direct: DirectReads::default(),
             links: Links::default(),
             lasting: Lasting::default(),
             recoveries: Recoveries::default(),
@@ -245,6 +259,10 @@ impl World {
             failure: None,
         };
         world.lasting.enabled = lasts;
+        if scenario == Scenario::DirectReads {
+            world.direct.enabled = true;
+            world.machines.share_disks();
+        }
         world.switch_on();
         if mutant == Some(Mutant::UnheldWrites) {
             world.take_snapshots();
@@ -323,6 +341,9 @@ impl World {
                 if self.trace.keeps() {
                     self.trace_event(&event);
                 }
+                if self.direct.enabled {
+                    self.advance_store_clocks();
+                }
                 self.handle(event);
             } else {
                 return Ok(());
@@ -382,6 +403,7 @@ impl World {
             Event::Migration(step) => self.migration_step(step),
             Event::Snapshot(step) => self.snapshot_step(step),
             Event::Overwrite => self.overwrite_step(),
+            Event::Direct(step) => self.direct_step(step),
             Event::Erasure(step) => self.erasure_step(step),
             Event::FillDisks => self.change_full_disks(),
             Event::InjectFault => self.inject_fault(),

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tidewater_chunkserver::budget::Work;
 use tidewater_sim::{
-    CodingCoverage, Coverage, Decisions, Mutant, Plan, Stalls, World, run, run_world,
+    CodingCoverage, Coverage, Decisions, DirectCoverage, Mutant, Plan, Stalls, World, run,
+    run_world,
 };
 
 fn minutes(minutes: u64) -> Duration {
@@ -310,6 +311,44 @@ fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
     assert!(snapshots >= 3, "only {snapshots} snapshots of clones were verified");
 }
 
+/// Runs seeds from `first` on until they have made `wanted` direct reads, and have covered every situation. Of three
+/// consecutive seeds, one takes snapshots and one runs on a clone.
+fn must_pass_with_direct_reads(first: u64, wanted: u64) {
+    let mut coverage = DirectCoverage::default();
+    for seed in first..first + SEEDS {
+        let plan = Plan { seed, simulated: minutes(1), mutant: None };
+        let mut world = World::with_direct_reads(seed, None, false);
+        let mut flags = "--direct-reads".to_owned();
+        if seed % 3 == 2 {
+            world.take_snapshots();
+            flags += " --snapshots";
+        } else if seed % 3 == 0 {
+            world.start_as_clone();
+            flags += " --clone";
+        }
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        println!("seed {seed}: {:?}", world.direct_coverage());
+        coverage += world.direct_coverage();
+        if seed >= first + 2 && coverage.accepted >= wanted && coverage.is_complete() {
+            return;
+        }
+    }
+    panic!("too little is exercised: {coverage:?}");
+}
+
+#[test]
+fn direct_reads_return_no_stale_foreign_or_corrupt_data() {
+    must_pass_with_direct_reads(1, 5_000);
+}
+
+#[test]
+#[ignore = "a long search; `make jepsen` runs it"]
+fn fresh_seeds_pass_with_direct_reads() {
+    must_pass_with_direct_reads(tidewater_proto::testing::seed() % (1 << 48) + 100, 40_000);
+}
+
 #[test]
 fn no_volume_starves_or_loses_its_share() {
     for seed in 1..=6 {
@@ -471,4 +510,7 @@ planted!(
     an_eviction_for_lack_of_probes_is_found: NoProbes, 1, "evicts the sound";
     a_write_acknowledged_during_a_recovery_is_found: UnflaggedRecovery, 1, "INV-FLOOR: ";
     a_recovery_from_an_older_directory_is_found: UnreportedStaleness, 1, "is not current";
+    a_lease_clock_that_stops_in_a_pause_is_found: StoppedLeaseClock, 1, "INV-FENCE: a direct read";
+    a_direct_read_of_a_reused_slot_is_found: UnreportedReleases, 1, "INV-LOCATION: ";
+    a_direct_read_of_an_overwritten_block_is_found: StaleLocations, 1, "linearizable: ";
 );

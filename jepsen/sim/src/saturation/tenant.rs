@@ -182,6 +182,7 @@ impl Tenant {
             Output::Attached(opened) => {
                 self.session = Some(opened.map_err(|error| error.to_string())?);
             }
+            Output::DiskRead(_) => unreachable!("tenants have no access to disks"),
             Output::Done { run, result } => {
                 result.map_err(|error| format!("INV-LOAD: {}: {error}", self.segment))?;
                 self.open.remove(&run);
