@@ -14,6 +14,7 @@
 //! | `content`, `recorder` | register encoding, history recording |
 //! | `clients`, `command` | client processes, external commands |
 //! | `final_checks`, `replicas` | inspection of replicas, meta nodes and data directories after healing |
+//! | `direct_reads` | destage rounds that enable direct reads, and the count of those reads |
 //! | `meta_load` | background metadata writes |
 //! | `redundancy`, `primary_history`, `memory`, `health` | observers of replica counts, primaries, peak memory and stuck requests |
 //!
@@ -24,6 +25,7 @@ mod clients;
 mod command;
 mod compat;
 mod content;
+mod direct_reads;
 pub mod disk;
 mod final_checks;
 mod health;

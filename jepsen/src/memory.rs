@@ -3,13 +3,15 @@
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
-    fs,
+    fs, io,
     os::unix::ffi::OsStrExt as _,
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
+
+use rustix::process::Pid;
 
 use crate::{
     history::{MemoryOf, Op},
@@ -24,9 +26,9 @@ pub(crate) fn note(recorder: &Recorder, directory: &Path, stop: &AtomicBool) -> 
     let mut peaks: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let is_last = stop.load(Ordering::Relaxed);
-        for process in fs::read_dir("/proc")?.flatten() {
+        for (server, pid) in processes(directory)? {
             // The process may have exited since the listing.
-            if let Some((server, kib)) = peak(&process.path(), directory) {
+            if let Some(kib) = peak(pid) {
                 let highest = peaks.entry(server).or_default();
                 *highest = kib.max(*highest);
             }
@@ -42,16 +44,25 @@ pub(crate) fn note(recorder: &Recorder, directory: &Path, stop: &AtomicBool) -> 
     Ok(())
 }
 
-/// Returns the process's config name and peak resident memory in KiB, if its config is under `directory`.
-fn peak(process: &Path, directory: &Path) -> Option<(String, u64)> {
-    let command = fs::read(process.join("cmdline")).ok()?;
-    let mut arguments =
-        command.split(|byte| *byte == 0).map(|part| Path::new(OsStr::from_bytes(part)));
-    let config = arguments.find(|path| {
-        path.starts_with(directory) && path.extension().is_some_and(|extension| extension == "toml")
-    })?;
-    let server = config.file_stem()?.to_str()?.to_owned();
-    let status = fs::read_to_string(process.join("status")).ok()?;
+/// Lists the config name and the id of every process whose config file is under `directory`.
+pub(crate) fn processes(directory: &Path) -> io::Result<Vec<(String, Pid)>> {
+    let identify = |process: fs::DirEntry| {
+        let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
+        let command = fs::read(process.path().join("cmdline")).ok()?;
+        let mut arguments =
+            command.split(|byte| *byte == 0).map(|part| Path::new(OsStr::from_bytes(part)));
+        let config = arguments.find(|path| {
+            path.starts_with(directory)
+                && path.extension().is_some_and(|extension| extension == "toml")
+        })?;
+        Some((config.file_stem()?.to_str()?.to_owned(), pid))
+    };
+    Ok(fs::read_dir("/proc")?.flatten().filter_map(identify).collect())
+}
+
+/// Returns the process's peak resident memory in KiB.
+fn peak(pid: Pid) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some((server, line.trim().strip_suffix(" kB")?.parse().ok()?))
+    line.trim().strip_suffix(" kB")?.parse().ok()
 }

@@ -17,6 +17,7 @@ use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use crate::{
     checker::{Rank, Verdict, judge},
     clients::Clients,
+    direct_reads::DirectReads,
     final_checks, health,
     history::{DecisionsOf, Event, Op, Stage, write_edn},
     memory, meta_load,
@@ -357,13 +358,15 @@ fn work(
         stop: &stop,
         fenced: &fenced,
         has_idle_windows: spec.nemesis.codes(),
+        favours_reads: spec.nemesis.favours_reads(),
     };
     let mut faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
-    if matches!(spec.nemesis, Nemesis::Migrations | Nemesis::Erasure) {
+    if matches!(spec.nemesis, Nemesis::Migrations | Nemesis::Erasure | Nemesis::DirectReads) {
         thin_out_after(spec.length, &mut faults);
     }
     let contested = spec.workload.contests_gateway();
     let users = Users { gateways: &gateways, clients: &clients, contested };
+    let direct_reads = context.favours_reads.then(|| DirectReads::new(cluster));
     let mut injector = Injector::new(cluster, layers, users, recorder);
     let lies = spec.nemesis == Nemesis::LyingDisks;
     let mut trouble = Vec::new();
@@ -396,6 +399,7 @@ fn work(
         let heavy = (spec.nemesis == Nemesis::Saturation).then(|| scope.spawn(heavy));
         let stuck = || write_unreplicated(&endpoints, &stop);
         let stuck = (spec.nemesis == Nemesis::LastingDisks).then(|| scope.spawn(stuck));
+        let direct_reads = direct_reads.map(|reads| scope.spawn(|| reads.run(recorder, &stop)));
         let managers = || manage(&context, spec.nemesis, &settled);
         let managers = (spec.workload == Workload::Management).then(|| scope.spawn(managers));
         let now = || Duration::from_nanos(recorder.now());
@@ -437,6 +441,7 @@ fn work(
             .chain(managers)
             .chain(heavy)
             .chain(stuck)
+            .chain(direct_reads)
         {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));

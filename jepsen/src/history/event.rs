@@ -59,8 +59,8 @@ pub enum Op {
     Copies,
     /// The run enters a stage.
     Stage,
-    /// The state of a meta node: a [`StateOf`](super::StateOf), or the planner's
-    /// [`DecisionsOf`](super::DecisionsOf).
+    /// The state of a meta node: a [`StateOf`](super::StateOf), the planner's
+    /// [`DecisionsOf`](super::DecisionsOf), or a [`DirectReadsOf`](super::DirectReadsOf).
     State,
     /// Verification of a stopped server's data directory: a [`StoreOf`](super::StoreOf).
     Store,

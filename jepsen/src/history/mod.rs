@@ -18,7 +18,8 @@ pub use event::{Event, Kind, Op, Process, Stage, Value};
 pub use json::{ReadError, read_json, write_json};
 pub use managed::Managed;
 pub use observations::{
-    CodedOf, ContentOf, DecisionsOf, LogOf, MemoryOf, StateOf, StoreOf, TenureOf, noted,
+    CodedOf, ContentOf, DecisionsOf, DirectReadsOf, LogOf, MemoryOf, StateOf, StoreOf, TenureOf,
+    noted,
 };
 pub use operation::{
     Action, Malformed, Operation, RegisterValue, UNWRITTEN, final_reads, registers,

@@ -267,6 +267,28 @@ impl fmt::Display for DecisionsOf {
     }
 }
 
+/// The running total of a sampled metric, and thus a lower bound; a value of an [`Op::State`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DirectReadsOf {
+    /// Reads that clients made directly from the chunkservers' devices.
+    pub reads: u64,
+}
+
+impl DirectReadsOf {
+    /// The total at the end of a history.
+    pub fn last(events: &[Event]) -> Self {
+        let read = |text: &str| text.strip_suffix(" direct reads")?.parse().ok();
+        Self { reads: noted(events, Op::State, read).last().unwrap_or_default() }
+    }
+}
+
+impl fmt::Display for DirectReadsOf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} direct reads", self.reads)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -70,7 +70,8 @@ pub(super) fn extra_run(sum: &Tally, decisions: DecisionsOf, number: usize) -> O
 /// The run with the highest share of faults of this kind.
 fn densest(kind: &str) -> Option<Remedy> {
     let profiles = Nemesis::value_variants().iter().copied();
-    let usable = profiles.filter(|n| !matches!(n, Nemesis::LyingDisks | Nemesis::LongPauses));
+    let usable = profiles
+        .filter(|n| !matches!(n, Nemesis::LyingDisks | Nemesis::LongPauses | Nemesis::DirectReads));
     // Only this workload's reads reliably reach the disk, and only a gateway can be cut off from half of the servers.
     let runs =
         usable.map(|n| (if n.needs_disks() { Workload::Reshape } else { Workload::Gateway }, n));

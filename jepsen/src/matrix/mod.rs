@@ -38,7 +38,7 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 27] = [
+const RUNS: [(Workload, Nemesis, u32); 28] = [
     (Workload::Registers, Nemesis::Everything, 40),
     (Workload::Shared, Nemesis::Everything, 35),
     (Workload::Sectors, Nemesis::Everything, 40),
@@ -50,12 +50,13 @@ const RUNS: [(Workload, Nemesis, u32); 27] = [
     (Workload::Gateways, Nemesis::Everything, 40),
     (Workload::Handover, Nemesis::Everything, 40),
     (Workload::Database, Nemesis::Everything, 40),
-    (Workload::Filesystem, Nemesis::Everything, 45),
-    (Workload::Handover, Nemesis::LongPauses, 50),
+    (Workload::Filesystem, Nemesis::Everything, 40),
+    (Workload::Handover, Nemesis::LongPauses, 45),
+    (Workload::Handover, Nemesis::DirectReads, 15),
     (Workload::Flush, Nemesis::PowerCutAll, 20),
     (Workload::Registers, Nemesis::WrongWrites, 25),
     (Workload::Registers, Nemesis::WrongRows, 25),
-    (Workload::Reshape, Nemesis::Rot, 70),
+    (Workload::Reshape, Nemesis::Rot, 65),
     (Workload::Registers, Nemesis::Members, 55),
     (Workload::Shared, Nemesis::CutChunkserver, 20),
     (Workload::Management, Nemesis::Everything, 40),

@@ -105,6 +105,8 @@ pub enum Nemesis {
     LastingDisks,
     /// Two hosts and a witness: any machine fails or is cut off, and the link between the hosts breaks
     TwoHosts,
+    /// Pauses, kills, corruption and migrations, while exclusive holders mostly read, directly from the disks
+    DirectReads,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -232,6 +234,13 @@ const TWO_HOSTS: Menu = &[
     (Harm::Deaf, On::Rack),
     (Harm::PowerCut(Keep::None), On::Rack),
     (Harm::PowerCut(Keep::Half), On::All),
+];
+/// Has no network faults, because namespaces and proxies hide the Unix sockets by which a client finds a local server.
+const DIRECT_READS: Menu = &[
+    (Harm::Pause, On::Gateway),
+    (Harm::Kill, On::Chunkserver),
+    (Harm::Disk(DiskHarm::WrongRead), On::Chunkserver),
+    (Harm::Rot(Class::Slots), On::Chunkserver),
 ];
 const MIXED: Menu = &[
     (Harm::Kill, On::Chunkserver),
@@ -503,6 +512,7 @@ impl Nemesis {
             Self::Lasting => LASTING,
             Self::LastingDisks => LASTING_DISKS,
             Self::TwoHosts => TWO_HOSTS,
+            Self::DirectReads => DIRECT_READS,
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,
@@ -545,7 +555,12 @@ impl Nemesis {
 
     /// Whether the volume is migrated during the faults.
     pub(crate) fn migrates(self) -> bool {
-        matches!(self, Self::Everything | Self::Migrations)
+        matches!(self, Self::Everything | Self::Migrations | Self::DirectReads)
+    }
+
+    /// Whether the workload mostly reads, and must make some direct reads.
+    pub(crate) fn favours_reads(self) -> bool {
+        self == Self::DirectReads
     }
 
     /// Whether the volume is erasure-coded and thawed during the faults.

@@ -6,7 +6,9 @@ use clap::ValueEnum;
 
 use super::figures::{End, Figures, points};
 use crate::{
-    history::{CodedOf, DecisionsOf, Event, Managed, MemoryOf, Op, Stage, StoreOf, noted},
+    history::{
+        CodedOf, DecisionsOf, DirectReadsOf, Event, Managed, MemoryOf, Op, Stage, StoreOf, noted,
+    },
     nemesis::{Bite, unfelt},
     run::{LeftOut, Outcome, RunSpec},
 };
@@ -107,6 +109,9 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
     }
     if spec.nemesis.codes() {
         writeln!(out, "erasure      at least {}", CodedOf::last(&outcome.events))?;
+    }
+    if spec.nemesis.favours_reads() {
+        writeln!(out, "local        at least {}", DirectReadsOf::last(&outcome.events))?;
     }
     let managed = Managed::counts(&outcome.events);
     if !managed.is_empty() {

@@ -110,6 +110,8 @@ pub(crate) struct RunContext<'a> {
     pub(crate) fenced: &'a AtomicUsize,
     /// Whether writes avoid each half of the registers in turn, so that chunks become cold.
     pub(crate) has_idle_windows: bool,
+    /// Whether writes come in short bursts, between which the registers are destaged and read.
+    pub(crate) favours_reads: bool,
 }
 
 impl RunContext<'_> {

@@ -149,6 +149,7 @@ fn history_of(
     let stop = AtomicBool::new(false);
     let context = RunContext {
         has_idle_windows: false,
+        favours_reads: false,
         recorder: &recorder,
         endpoints: &[],
         gateways: &[],

@@ -22,6 +22,12 @@ const ON_HOT: f64 = 0.7;
 /// Time for which one half of the registers is only read.
 const IDLE_WINDOW: Duration = Duration::from_secs(5);
 
+/// If the run favours reads, workers write only during a burst at the start of each cycle.
+const WRITE_CYCLE: Duration = Duration::from_secs(1);
+const WRITE_BURST: Duration = Duration::from_millis(100);
+/// Pause before each read between the bursts, which limits the size of the history.
+const READ_PAUSE: Duration = Duration::from_millis(2);
+
 /// Fractions of reads and writes. The remainder are compare-and-writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mix {
@@ -64,7 +70,14 @@ impl Worker {
             log.session = session;
             let turn = context.recorder.now() / IDLE_WINDOW.as_nanos() as u64;
             let written_half = context.has_idle_windows.then_some(turn % 2);
-            let call = self.next(&mut random, &mut log, &seen, written_half);
+            let phase = u128::from(context.recorder.now()) % WRITE_CYCLE.as_nanos();
+            let worker = if context.favours_reads && phase >= WRITE_BURST.as_nanos() {
+                thread::sleep(READ_PAUSE);
+                Self { mix: Mix::READ, ..*self }
+            } else {
+                *self
+            };
+            let call = worker.next(&mut random, &mut log, &seen, written_half);
             match perform(&mut log, registers, &call) {
                 Ok(values) => {
                     let first = call.block.unwrap_or_default();

@@ -5,13 +5,14 @@ use std::{collections::BTreeSet, time::Duration};
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
-    history::{CodedOf, DecisionsOf, Event, Managed, Op, Value, read_json},
+    history::{CodedOf, DecisionsOf, DirectReadsOf, Event, Managed, Op, Value, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
     workload::Workload,
 };
 use tidewater_launcher::ScratchDir;
+use tidewater_proto::read_ring::ReadRing;
 
 /// Extra time that a run may take on a busy machine to produce the events that a test needs. The run and its checks
 /// must fit in the ten minutes that nextest allows.
@@ -189,6 +190,23 @@ fn what_was_under_way_at_a_take_over_lands_before_it_or_never() {
     let attaches = outcome.events.iter().filter(|event| event.op == Op::Attach).count();
     // Two events for each of three attaches: one per client and one for the final reads.
     assert!(attaches >= 6, "{attaches}");
+}
+
+#[test]
+fn direct_reads_are_linearizable_through_pauses_and_take_overs() {
+    if ReadRing::event().and_then(ReadRing::new).is_err() {
+        return tidewater_proto::testing::skip_on_this_kernel("io_uring is unavailable");
+    }
+    let has_both: Goal = |events| {
+        // Two events each for the gateway, the client that takes over from it, and the gateway again.
+        let attaches = events.iter().filter(|event| event.op == Op::Attach).count();
+        attaches >= 6 && DirectReadsOf::last(events).reads >= 500
+    };
+    if has(can_mount()) {
+        let (outcome, _directory) =
+            valid_until(Workload::Handover, Nemesis::DirectReads, 8, Some(has_both));
+        assert!(has_both(&outcome.events), "{}", DirectReadsOf::last(&outcome.events));
+    }
 }
 
 #[test]
