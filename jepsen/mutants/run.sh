@@ -36,10 +36,11 @@ field() { sed -n "s/^$1: //p" "$here/$2.patch" | head -n 1; }
 # Runs the tests of package $1 that filter $2 selects.
 run_tests() {
   # Builds take longer than the tests, so unit tests get no optimisation. Cargo chooses the features of the dependencies
-  # by the selected packages, so all integration tests share one selection, and all unit tests another.
+  # by the selected packages, so the fault tests share one selection, and the servers' unit tests another.
   case $1 in
     tidewater-sim) level=1 targets=(--workspace --test simulation) ;;
-    tidewater-client | tidewater-jepsen) level=1 targets=(--workspace --test "${1#tidewater-}") ;;
+    tidewater-jepsen) level=1 targets=(--workspace --test jepsen) ;;
+    tidewater-client) level=0 targets=(-p tidewater-client --lib --test client) ;;
     *) level=0 targets=(-p tidewater-backup -p tidewater-chunkserver -p tidewater-meta --lib) ;;
   esac
   quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level")
