@@ -76,7 +76,7 @@ fn located_bytes(net: &mut Net, snapshot: u64) -> [Option<u8>; 5] {
 fn a_block_has_no_location_while_a_change_is_uncommitted_or_in_memory() {
     let mut net = stored();
     assert_eq!(located_bytes(&mut net, LIVE), [Some(1), Some(1), Some(1), Some(1), None]);
-    net.write(extent(BLOCK_BYTES, 512), 2);
+    net.write(extent(BLOCK_BYTES, BLOCK_BYTES), 2);
     net.ask(Action::Zero { extent: extent(2 * BLOCK_BYTES, BLOCK_BYTES), discard: true });
     net.cut_off(ServerId(2));
     let uncommitted = net.post(write(3 * BLOCK_BYTES, BLOCK_BYTES, 3));
@@ -85,6 +85,8 @@ fn a_block_has_no_location_while_a_change_is_uncommitted_or_in_memory() {
     net.answer(uncommitted);
     net.destage(1);
     assert_eq!(located_bytes(&mut net, LIVE), [Some(1), Some(2), None, Some(3), None]);
+    store(&mut net, 0, 512, 4);
+    assert_eq!(located_bytes(&mut net, LIVE)[0], None, "a partial write goes to a mixed slot");
 }
 
 #[test]
@@ -95,10 +97,15 @@ fn the_locations_of_a_snapshot_never_lead_to_newer_data() {
     store(&mut net, BLOCK_BYTES, BLOCK_BYTES, 2);
     let unchanged = [Some(1), None, Some(1), Some(1), None];
     assert_eq!(located_bytes(&mut net, SNAPSHOT), unchanged, "INV-SNAP");
+
+    // An overwrite of the whole chunk gives the snapshot a version of its own instead of packed blocks.
+    let mut net = Net::new(&[LARGE, LARGE], 0);
+    store(&mut net, 0, CHUNK_BYTES, 1);
+    take_snapshot(&mut net);
     net.write(extent(0, CHUNK_BYTES), 3);
     assert_eq!(located_bytes(&mut net, SNAPSHOT), [None; 5], "the version has no slot yet");
     net.destage(1);
-    assert_eq!(located_bytes(&mut net, SNAPSHOT), unchanged);
+    assert_eq!(located_bytes(&mut net, SNAPSHOT), [Some(1); 5]);
     assert_eq!(located_bytes(&mut net, LIVE), [Some(3); 5]);
 }
 
