@@ -242,7 +242,13 @@ impl Known {
         if self.was_saturated {
             basis = Basis::Saturated;
         } else if self.requests.weight > PRIOR_WEIGHT && basis != Basis::Measured {
-            basis = if self.was_loaded { Basis::Measured } else { Basis::Assumed };
+            let [read, ..] = self.requests.solve(self.nominal, PRIOR_WEIGHT);
+            if self.was_loaded {
+                basis = Basis::Measured;
+            } else if !is_noise(read, operation) {
+                // The figure is an extrapolation, and no longer the configured limit.
+                basis = Basis::Assumed;
+            }
         }
         let utilisation = server.load.map(|_| utilisation as f32);
         self.estimate = Estimate { latency, basis, utilisation, is_saturated, ..self.estimate };

@@ -173,8 +173,11 @@ impl Device {
             // A rate limit causes no busy time until it is reached.
             (load.iops * operation).max(load.bytes * byte)
         } else {
+            let total = |[operation, byte]: [f64; 2]| load.iops * operation + load.bytes * byte;
+            // Noise only lengthens the service time, so a shorter one than assumed counts at any load.
+            let timed = self.cost_at(tier, self.is_timed().then(|| self.service_time(tier)));
             // Busy time overstates the utilisation of a device that serves operations in parallel.
-            (load.iops * operation + load.bytes * byte).min(load.utilization)
+            total([operation, byte]).min(total(timed)).min(load.utilization)
         };
         let is_saturated = is_queueing || self.is_limited() && utilisation >= BUSY;
         Reading { utilisation: if is_saturated { 1.0 } else { utilisation.min(1.0) }, is_saturated }
