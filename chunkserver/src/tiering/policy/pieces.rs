@@ -23,7 +23,7 @@ fn allows_pieces(volumes: &BTreeMap<u64, Volume>, id: ChunkId) -> bool {
     })
 }
 
-fn rests_on(table: &Table, tier: usize, id: ChunkId) -> bool {
+fn stays_on(table: &Table, tier: usize, id: ChunkId) -> bool {
     table.get(id).is_some_and(|heat| heat.tier() == Some(tier) && !heat.is(MOVING))
 }
 
@@ -50,7 +50,7 @@ impl Policy {
             bytes: access.part(id.chunk).1,
             is_slow,
             predicts: self.volumes.get(&id.segment.0).is_some_and(|own| !own.rule.no_prediction),
-            is_loadable: &|id| rests_on(&self.table, self.tiers.slowest(), id),
+            is_loadable: &|id| stays_on(&self.table, self.tiers.slowest(), id),
         };
         pieces.read(&Run::of_access(access, id), &reader)
     }
@@ -59,7 +59,7 @@ impl Policy {
         if let Some(pieces) = &mut self.pieces {
             pieces.write(
                 &Run::of_access(access, id),
-                rests_on(&self.table, self.tiers.slowest(), id),
+                stays_on(&self.table, self.tiers.slowest(), id),
             );
         }
     }
@@ -87,7 +87,7 @@ impl Policy {
 
     /// Starts the next load. Call it only while the slowest tier is idle.
     pub(crate) fn next_load(&mut self, time: Duration) -> Option<Run> {
-        let is_loadable = |id| rests_on(&self.table, self.tiers.slowest(), id);
+        let is_loadable = |id| stays_on(&self.table, self.tiers.slowest(), id);
         self.pieces.as_mut()?.next_load(time, &is_loadable)
     }
 
