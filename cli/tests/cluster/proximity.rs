@@ -182,7 +182,7 @@ fn volume_show_explains_distant_data_and_an_operator_moves_it_now() {
     read_until(&mut cluster, &disk, "all segments to move", |cluster| {
         prints(cluster, follow, |moved| {
             if !moved["migration"].is_null() {
-                pin("predict", "predict follow now", moved);
+                pin("locality", "predict follow", moved);
             }
             moved["segments"] == 0
         })
