@@ -3,7 +3,7 @@
 #
 #   scripts/convert-trace.sh FORMAT FILE...
 #
-# docs/guides/replay.md lists the formats and their sources. A file may be gzipped.
+# docs/reference/replay.md lists the formats and their sources. A file may be gzipped.
 # shellcheck disable=SC2016 # The quoted programs are awk's.
 set -euo pipefail
 
