@@ -12,11 +12,12 @@ use crate::{
     operations::section,
     scene::three_servers,
     shell::Shell,
-    tool::have,
+    tool::{can_mount, have},
     transcript,
 };
 
 pub(crate) const SECTION: &str = "Importing and exporting images";
+pub(crate) const MOVING_IN: [&str; 3] = ["From Ceph RBD", "From LVM", "From Longhorn"];
 const MIB: u64 = 1 << 20;
 const NO_VOLUMES: &str = r#"names=$(tidewater volume list -o name); test -z "$names""#;
 
@@ -313,4 +314,40 @@ fn the_commands_for_disk_images_in_the_guide_run() {
     }
     transcript::assert_current(&[SECTION], &site.shell.printed());
     site.assert_holds_disk("debian-2");
+}
+
+/// Detaches the loop device that the file `device` names, even after a failure.
+struct LoopDevice<'a>(&'a Shell);
+
+impl Drop for LoopDevice<'_> {
+    fn drop(&mut self) {
+        let code = self.0.code_of("losetup --detach $(cat device)");
+        eprintln!("losetup --detach: {code:?}");
+    }
+}
+
+/// A loop device stands in for each source, and shell functions for the other products' commands.
+#[test]
+fn the_commands_for_moving_in_run() {
+    if reran_on_tls() || !have(&["cmp", "losetup"]) || !can_mount() {
+        return;
+    }
+    let Some(site) = Site::start() else { return };
+    // The sources consist of whole blocks. The first bytes would pass for gzip data without `--format raw`.
+    site.shell.run("truncate -s 20M disk.raw; echo data | gzip | dd of=disk.raw conv=notrunc");
+    site.shell.run("losetup --find --show --read-only disk.raw >device");
+    let _device = LoopDevice(&site.shell);
+    let stand_ins = r#"rbd() { if [ "$1" = export ]; then cat $(cat device); fi; }
+        lvchange() { :; }
+        kubectl() { while [ "$1" != -- ]; do shift; done; shift; "$@"; }"#;
+    for (title, volume) in MOVING_IN.into_iter().zip(["web", "db", "csi/notes"]) {
+        for command in section(title) {
+            let command = command
+                .replace("/dev/vg0/db", "$(cat device)")
+                .replace("/dev/longhorn/VOLUME", "$(cat device)");
+            site.shell.run(&format!("{stand_ins}\n{command}"));
+        }
+        site.assert_holds_disk(volume);
+        assert_eq!(site.json(&format!("volume du {volume}"))["dataBytes"], 4 * MIB, "{title}");
+    }
 }

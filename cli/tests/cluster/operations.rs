@@ -192,6 +192,7 @@ fn every_guide_section_with_commands_is_run() {
         let is_run = is_run || crate::limits::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::encryption::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::setup::TWO_HOSTS_GUIDE.contains(&title.as_str());
+        let is_run = is_run || crate::disk_images::MOVING_IN.contains(&title.as_str());
         let is_run = is_run || title == crate::quota::GUIDE;
         let is_run = is_run || title == crate::boot::SECTION;
         let is_run = is_run || crate::failover::SECTIONS.contains(&title.as_str());
