@@ -149,14 +149,22 @@ impl Allowance {
 
     /// Like [`admit`](Self::admit), for a move into a device's idle time, which only the cap limits.
     pub(crate) fn admit_idle_move(&mut self, budget: &mut DeviceBudget, now: Time) -> bool {
-        let lane = &mut self.lanes[Work::Move as usize];
-        let is_admitted = !budget.is_outranked(now, Class::Tiering)
-            && is_due(&mut lane.below_cap, now, lane.cap, MOVE_BURST);
+        let is_admitted = self.may_use_idle_time(budget, now);
         if is_admitted {
-            lane.below_cap.take(CHUNK_BYTES as f64);
-            budget.charge(now, Class::Tiering, CHUNK_BYTES);
+            self.charge_idle_move(budget, now, CHUNK_BYTES);
         }
         is_admitted
+    }
+
+    pub(crate) fn may_use_idle_time(&mut self, budget: &DeviceBudget, now: Time) -> bool {
+        let lane = &mut self.lanes[Work::Move as usize];
+        !budget.is_outranked(now, Class::Tiering)
+            && is_due(&mut lane.below_cap, now, lane.cap, MOVE_BURST)
+    }
+
+    pub(crate) fn charge_idle_move(&mut self, budget: &mut DeviceBudget, now: Time, bytes: u64) {
+        self.lanes[Work::Move as usize].below_cap.take(bytes as f64);
+        budget.charge(now, Class::Tiering, bytes);
     }
 
     fn yields(&self, budget: &DeviceBudget, now: Time, work: Work) -> bool {

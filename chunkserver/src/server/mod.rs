@@ -167,6 +167,16 @@ impl ServerMetrics {
     pub fn devices(&self) -> Vec<rpc::Device> {
         self.store.as_deref().map_or_else(Vec::new, heartbeat::devices)
     }
+
+    /// Returns the flash that holds pieces of slow chunks. It does not count as used.
+    #[must_use]
+    pub fn piece_bytes(&self) -> u64 {
+        self.store
+            .iter()
+            .flat_map(|store| store.devices())
+            .map(crate::store::Device::piece_bytes)
+            .sum()
+    }
 }
 
 /// Runs a chunkserver until `shutdown` resolves and other servers have taken over, which may take a few

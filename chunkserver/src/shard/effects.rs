@@ -268,13 +268,15 @@ impl Shard {
         );
         let aside = can_wait && self.pace.has_clients(self.local.now());
         let lossy = read.lossy;
-        let is_scrub = matches!(read.purpose, Purpose::Scrub);
+        // Neither a cached block nor a piece may hide corruption from a check.
+        let is_check =
+            matches!(read.purpose, Purpose::Scrub | Purpose::Recheck | Purpose::Verify(_));
         let is_client = matches!(read.purpose, Purpose::Client(_));
         let tag = self.jobs.start(Job::Read(read));
         self.with_stats(|stats, cx| stats.watches.time_read(cx, tag, extent));
         let found = if lossy {
             self.store.reader().read_lossy(replica, extent, tag)
-        } else if is_scrub {
+        } else if is_check {
             self.store.reader().read_uncached(replica, extent, aside, tag)
         } else {
             self.store.reader().read(replica, extent, aside, tag)

@@ -167,6 +167,15 @@ impl Context<'_> {
         self.contents.devices()[device].scheduler().with(Some(self.local.index), change)
     }
 
+    /// A read that pieces serve must not queue for the chunk's slow device.
+    fn serving_device(&self, replica: ReplicaId, extent: Extent, direction: Direction) -> usize {
+        let of_pieces = match direction {
+            Direction::Read => self.reads.piece_device(self.contents, replica, extent),
+            Direction::Write => None,
+        };
+        of_pieces.unwrap_or_else(|| self.contents.serving_device(replica, extent.chunks().start))
+    }
+
     /// Whether `volume` has a device to itself. The scheduler of a rate-limited device must see every request,
     /// because it charges destaging to the last writer.
     fn is_alone(&self, device: usize, volume: VolumeId) -> bool {
@@ -255,7 +264,7 @@ impl Sharing {
         };
         let device = match self.waiting.writes.get(&request.op) {
             Some(&(device, _)) if direction == Direction::Write => device,
-            _ => cx.contents.serving_device(replica, extent.chunks().start),
+            _ => cx.serving_device(replica, extent, direction),
         };
         if cx.is_alone(device, volume) {
             return Some(request);

@@ -34,6 +34,7 @@ use super::{
     homes::Homes,
     host_space::HostSpace,
     journal::Shape,
+    pieces::PieceSlots,
     pool::Pool,
     watchdog::Watched,
 };
@@ -263,6 +264,7 @@ pub struct Store {
     pub(crate) time: Arc<dyn HostTime>,
     pub(super) homes: Mutex<Homes>,
     pub(crate) staging: Staging,
+    pub(super) piece_slots: PieceSlots,
     pub(crate) pool: Pool,
     pub(crate) watched: Watched,
     pub(crate) host: Arc<HostSpace>,
@@ -345,6 +347,7 @@ impl Store {
             time: backends.time,
             homes: Mutex::default(),
             staging: Staging::default(),
+            piece_slots: PieceSlots::default(),
             watched,
             host,
             _lock: lock,

@@ -14,6 +14,7 @@
 //! | `pool` | each shard's claim on the devices |
 //! | `host_space`, `ballast` | the free space of the host's file systems, and an emergency supply |
 //! | `read` | verified slot reads and the read cache |
+//! | `pieces` | clean copies of small parts of slow chunks, on flash |
 //! | [`catalog`] | chunk locations, block checksums and replica state |
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
 //! | [`disk`] | real and simulated files |
@@ -41,6 +42,7 @@ mod host_space;
 pub(crate) mod identity;
 pub mod journal;
 mod overlay;
+mod pieces;
 mod placement;
 pub(crate) mod pool;
 mod promptness;
@@ -71,7 +73,9 @@ pub use engine::{
 };
 pub use executor::Execution;
 pub use journal::Record;
+pub(crate) use pieces::PieceEvent;
 pub use placement::spared_from_mixing;
+pub(crate) use sizing::piece_slots_for;
 pub use sizing::{
     CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
 };

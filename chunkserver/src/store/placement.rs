@@ -119,8 +119,8 @@ impl Store {
         stays.into_iter().chain(usable).chain(draining.filter(|device| device.is_in_service()))
     }
 
-    /// Takes a slot on the first [candidate](Self::candidates) with room. Cancels tier moves if their slots are
-    /// needed, so admission control can ignore moves.
+    /// Takes a slot on the first [candidate](Self::candidates) with room. Cancels tier moves and drops pieces if their
+    /// slots are needed, so admission control can ignore both.
     pub(super) fn allocate(
         &self,
         replica: ReplicaId,
@@ -128,7 +128,8 @@ impl Store {
     ) -> Result<Place, DeviceError> {
         match allocate_on(self.candidates(replica, current)) {
             Err(DeviceError::NoSpace(_)) => {
-                let _paused = self.staging.cancel_all(self);
+                let paused = self.staging.cancel_all(self);
+                self.piece_slots.release_all(self, &paused);
                 allocate_on(self.candidates(replica, current))
             }
             other => other,
@@ -136,8 +137,12 @@ impl Store {
     }
 
     /// Whether the device is rotational or rate-limited, and the server has a faster tier to protect from it.
-    pub(super) fn is_slow(&self, device: &Device) -> bool {
+    pub(crate) fn is_slow(&self, device: &Device) -> bool {
         !device.is_quick() && device.tier > self.devices[0].tier
+    }
+
+    pub(crate) fn has_slow_tier(&self) -> bool {
+        self.devices.iter().any(|device| self.is_slow(device))
     }
 
     /// Whether slower tiers have enough free space to hold this device's reserve.

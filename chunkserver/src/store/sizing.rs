@@ -33,6 +33,15 @@ const OPEN_FILES_PER_TIB: u64 = 64;
 const OPEN_FILES_MAX: u64 = 4_096;
 const BACKGROUND_JOBS_MAX: u64 = 8;
 
+/// The memory that the store and the policy need for a slot full of pieces.
+const PIECE_SLOT_BYTES: u64 = 5 << 10;
+const PIECE_SLOTS_MIN: u64 = 256;
+
+/// The slots that a shard may fill with pieces. Their index takes half of the memory of its block cache.
+pub(crate) fn piece_slots_for(cache_bytes: u64) -> u64 {
+    (cache_bytes / 2 / PIECE_SLOT_BYTES).max(PIECE_SLOTS_MIN)
+}
+
 impl StoreConfig {
     /// Sizes the overlays and caches for a server that may use `bytes` in all.
     ///
@@ -135,6 +144,11 @@ mod tests {
         config.set_memory(3 * SHARD_MEMORY_BYTES);
         assert_eq!(config, StoreConfig::new("unused", 3));
         assert_eq!(sizes(1, 512 * MIB), (128, 32, 32_768, 16));
+    }
+
+    #[test]
+    fn the_replay_has_as_many_pieces_as_a_default_shard() {
+        assert_eq!(piece_slots_for(CACHE_BYTES), crate::tiering::PIECE_SLOTS_DEFAULT);
     }
 
     #[test]

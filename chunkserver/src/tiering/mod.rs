@@ -15,7 +15,7 @@
 //! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
 //! | `volume` | a volume's rule and statistics |
 //! | `survey` | the periodic pass over all chunks |
-//! | `pieces` | clean copies of small parts of slow chunks, which only the replay enables |
+//! | `pieces` | clean copies of small parts of slow chunks |
 //! | `policy` | the choice of moves |
 //! | `budget` | the byte budget of a replay |
 //! | [`replay`] | evaluation on block traces |
@@ -46,6 +46,9 @@ pub use crate::compat::Pressure;
 pub use budget::Budget;
 pub use classes::{Classes, Features};
 pub use clustering::fit;
+#[cfg(test)]
+pub(crate) use pieces::PIECE_SLOTS_DEFAULT;
+pub(crate) use pieces::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run, Source};
 pub use policy::{Access, Move, Policy, Room};
 pub(crate) use prediction::Benefit;
 pub use table::{ChunkId, Location, Placement, SegmentKey};

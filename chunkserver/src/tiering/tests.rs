@@ -361,7 +361,7 @@ proptest! {
     #[test]
     fn any_load_and_any_imported_bytes_leave_the_tiers_within_capacity(
         steps in prop::collection::vec((0_u8..20, 1_u64..3, 0_u64..40 << 8, 1_u64..600), 0..300),
-        records in prop::collection::vec(0_u8..3, 0..100),
+        records in prop::collection::vec(0_u8..4, 0..100),
     ) {
         let mut model = Model::new([6, 10, 999], 30);
         for (kind, volume, block, blocks) in steps {

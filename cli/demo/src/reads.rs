@@ -16,7 +16,9 @@ use super::{
 };
 
 const BOOTS: usize = 4;
-const BOOT_CHUNKS: u64 = 192;
+const BOOT_CHUNKS: u64 = 64;
+/// The distance between the reads within a chunk. With three reads in each, not even their pieces fit on flash.
+const BOOT_STRIDE: usize = 384 << 10;
 /// Larger than the reads that the block cache keeps.
 const BOOT_READ_BYTES: u32 = 32 << 10;
 /// The time from one read of a boot to the next.
@@ -27,14 +29,15 @@ const TRACE_CHUNKS: usize = 2_048;
 const TRACE_GAP_MAX: Duration = Duration::from_millis(10);
 const TRACE_PARTS: usize = 10;
 
-/// A machine that boots several times, and reads its scattered chunks in the same order each time.
+/// A machine that boots several times, and reads its scattered data in the same order each time.
 fn boots(seed: u64) -> Excerpt {
-    let mut order: Vec<_> = (0..BOOT_CHUNKS).collect();
+    let offsets = |chunk: u64| (chunk << 20..(chunk + 1) << 20).step_by(BOOT_STRIDE);
+    let mut order: Vec<_> = (0..BOOT_CHUNKS).flat_map(offsets).collect();
     order.shuffle(&mut StdRng::seed_from_u64(seed));
-    let read = |(number, chunk): (u64, u64)| Request {
+    let read = |(number, offset): (u64, u64)| Request {
         time_us: number * BOOT_GAP_US,
         volume: 0,
-        offset: chunk << 20,
+        offset,
         bytes: BOOT_READ_BYTES,
         is_read: true,
     };
@@ -61,9 +64,8 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
         None => (boots(args.seed.unwrap_or_else(rand::random)), BOOTS, "boot"),
     };
     tidewater_launcher::stop_at_signal()?;
-    screen.print_line(
-        "tidewater demo: chunks move to NVMe before they are read; every read is checked",
-    );
+    screen
+        .print_line("tidewater demo: data moves to NVMe before it is read; every read is checked");
     screen.print_line(&format!(
         "starting   two clusters, each with 3 replicas of {}MiB on HDDs that seek in {}, and NVMe for a tenth",
         excerpt.chunks,

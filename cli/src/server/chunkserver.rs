@@ -307,7 +307,7 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     writes_text(&mut out, metrics);
     devices_text(&mut out, &metrics.devices());
     super::background_metrics::add(&mut out, metrics);
-    super::tier_metrics::add(&mut out, &metrics.tiering());
+    super::tier_metrics::add(&mut out, &metrics.tiering(), metrics.piece_bytes());
     let help = "Time that shard threads spent working.";
     out.counter("tidewater_shard_busy_seconds_total", help).set(sum(|s| &s.busy_us) / 1e6);
     let help = "Full size of the chunks copied to replicas that are catching up.";

@@ -9,12 +9,12 @@ use tidewater_proto::{
 
 use crate::metrics::Exposition;
 
-pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
+pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport, piece_bytes: u64) {
     let names = TIERS.map(|tier| tier.as_str_name().to_lowercase());
     let tiers = || names.iter().zip(&report.counters);
     let bytes = |chunks: u64| (chunks * CHUNK_BYTES) as f64;
 
-    let help = "Chunk accesses by clients, by the tier that held the chunk.";
+    let help = "Chunk accesses by clients, by the tier that served them.";
     let family = out.counter("tidewater_tier_accesses_total", help);
     for (tier, counters) in tiers() {
         family.sample(&[("tier", tier)], counters.accesses as f64);
@@ -31,6 +31,8 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
         family.sample(&[("tier", tier), ("direction", "in")], counters.moves_in as f64);
         family.sample(&[("tier", tier), ("direction", "out")], counters.moves_out as f64);
     }
+    let help = "Flash that holds copies of small parts of slow chunks.";
+    out.gauge("tidewater_tier_piece_bytes", help).set(piece_bytes as f64);
 
     let volumes: Vec<_> =
         report.volumes.iter().map(|heat| (VolumeId(heat.volume).to_string(), heat)).collect();
@@ -54,11 +56,11 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
             family.sample(&[("volume", volume)], value(heat));
         }
     };
-    let help = "Chunks promoted on a guess.";
+    let help = "Chunks and pieces promoted on a guess.";
     benefit("tidewater_tier_guessed_chunks_total", help, |heat| heat.guessed_chunks as f64);
-    let help = "First reads of guessed chunks that did not wait for a slower tier.";
+    let help = "First reads of guessed data that did not wait for a slower tier.";
     benefit("tidewater_tier_early_reads_total", help, |heat| heat.early_reads as f64);
-    let help = "Guessed chunks that were evicted unread.";
+    let help = "Guessed chunks and pieces that were evicted unread.";
     benefit("tidewater_tier_wasted_chunks_total", help, |heat| heat.wasted_chunks as f64);
     let help =
         "Estimated time that early reads would have waited, less the waiting that guesses caused.";

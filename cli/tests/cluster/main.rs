@@ -63,6 +63,7 @@ mod operations;
 mod outage;
 mod overload;
 mod package;
+mod pieces;
 mod placement;
 mod predict;
 mod profile;

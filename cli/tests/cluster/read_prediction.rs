@@ -16,8 +16,8 @@ use crate::{
 
 const MIB: u64 = 1 << 20;
 const CHUNKS: u64 = 96;
-/// Larger than the reads that the block cache keeps.
-const READ_BYTES: u32 = 32 << 10;
+/// So large that the pieces of all reads do not fit on flash.
+const READ_BYTES: u32 = 384 << 10;
 /// The time that a booting machine computes between two reads.
 const THINK_TIME: Duration = Duration::from_millis(15);
 

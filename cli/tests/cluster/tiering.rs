@@ -244,7 +244,8 @@ fn predict_replay_scores_a_block_trace() {
     assert!(policies[2]["wasted_promotions"].as_u64() > Some(100), "{report}");
     let with_pieces = ["predict", "replay", path.to_str().unwrap(), "--pieces"];
     let printed = tidewater(&with_pieces).expect_code(0).stdout;
-    for expected in ["only in the replay", "\npieces ", "\nhybrid ", "\nhybrid-no-prediction "] {
+    for expected in ["only in the replay", "\npieces ", "\nchunks-only ", "\npieces-no-prediction "]
+    {
         assert!(printed.contains(expected), "{printed}");
     }
     fs::write(&path, trace + "1,p,v,R,x,1\n").unwrap();

@@ -2,6 +2,7 @@
 //! and keeps its heat on disk and on the other replicas.
 
 mod backlog;
+mod pieces;
 mod regroup;
 mod space;
 mod summary;
@@ -14,7 +15,7 @@ use std::{
 use tidewater_proto::{
     entry::{Change, Payload},
     erasure::ChunkSet,
-    feature_level::{BASE, RELEASE_0_2},
+    feature_level::{BASE, RELEASE_0_2, RELEASE_0_4},
     frame::Frame,
     ids::{ReplicaId, SegmentId, VolumeId},
     peer::Action,
@@ -28,7 +29,7 @@ use super::{
 use crate::{
     budget::{Class, Work},
     replica::Time,
-    store::{Contents, Destaging, Device, MOVES_MAX, Moves, Tier},
+    store::{Contents, Destaging, Device, MOVES_MAX, Moves, Reads, Tier},
     tiering::{Access, ChunkId, Classes, Move, Placement as _, Policy, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
@@ -100,6 +101,7 @@ context!(with_tiering(tiering: Tiering) {
 } store {
     contents: &'a Contents,
     moves: &'a mut Moves,
+    reads: &'a mut Reads,
     destaging: &'a mut Destaging,
 });
 
@@ -132,7 +134,7 @@ impl Tiering {
     /// Records a client request.
     pub(super) fn requested(
         &mut self,
-        cx: &Context<'_>,
+        cx: &mut Context<'_>,
         segment: SegmentId,
         action: &Action<Payload>,
     ) {
@@ -145,7 +147,7 @@ impl Tiering {
         let bytes = extent.len();
         let now = cx.uptime();
         let access = Access { segment: key(segment), offset: extent.end() - bytes, bytes, is_read };
-        self.policy.access(now, &access, cx);
+        pieces::access(&mut self.policy, cx, now, &access);
         self.unshared.insert(segment);
         if self.policy.has_queued() {
             cx.local.wake();
@@ -160,7 +162,9 @@ impl Tiering {
     }
 
     fn export(&self, cx: &Context<'_>, segment: SegmentId, now: Duration) -> Option<Vec<u8>> {
-        if cx.local.feature_level >= RELEASE_0_2 {
+        if cx.local.feature_level >= RELEASE_0_4 {
+            self.policy.export_with_pieces(key(segment), now)
+        } else if cx.local.feature_level >= RELEASE_0_2 {
             self.policy.export_with_history(key(segment), now)
         } else {
             self.policy.export(key(segment), now)
@@ -180,6 +184,10 @@ impl Tiering {
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
             self.policy.discover(ChunkId { segment, chunk }, now, cx);
         }
+        // A former primary still has pieces, and a primary may have filled some since the write's request.
+        let access =
+            Access { segment, offset: extent.offset(), bytes: extent.len(), is_read: false };
+        self.policy.drop_pieces(&access);
     }
 
     /// Merges the heat that a primary has sent.
@@ -234,12 +242,14 @@ impl Tiering {
 
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.uptime();
+        pieces::enable(&mut self.policy, cx);
         self.load_heat(cx, now);
         if !self.unloaded.is_empty() {
             return;
         }
         self.policy.set_deferring(cx.pace.is_deferring());
         self.update_rooms(cx);
+        pieces::shrink(&mut self.policy, cx);
         let surveys = self.policy.surveys();
         self.policy.tick(now, cx);
         if cx.local.feature_level == BASE {
@@ -318,13 +328,26 @@ impl Tiering {
     fn update_rooms(&mut self, cx: &Context<'_>) {
         let Self { policy, moving, .. } = self;
         let moving = moving.values().map(|moving| moving.wanted);
-        policy.set_rooms(space::rooms(&cx.contents.store, &moving, policy.residents()));
+        let piece_slots = if policy.has_pieces() { cx.reads.pieces.slot_count() } else { 0 };
+        policy.set_rooms(space::rooms(
+            &cx.contents.store,
+            &moving,
+            policy.residents(),
+            piece_slots,
+        ));
     }
 
-    /// Starts the promotions that this turn's requests triggered, without waiting for a tick.
+    /// Starts the promotions and loads that this turn's requests triggered, without waiting for a tick.
     pub(super) fn promote_queued(&mut self, cx: &mut Context<'_>) {
         if self.policy.has_queued() {
             self.start_moves(cx);
+        }
+        self.start_load(cx);
+    }
+
+    fn start_load(&mut self, cx: &mut Context<'_>) {
+        if self.may_move {
+            pieces::start_load(&mut self.policy, cx);
         }
     }
 
@@ -390,8 +413,10 @@ impl Tiering {
         started
     }
 
-    /// Records the moves that the store has finished, and starts the next ones.
+    /// Records the moves and fills that the store has finished, and starts the next ones.
     pub(super) fn finish_moves(&mut self, cx: &mut Context<'_>) {
+        pieces::reconcile(&mut self.policy, cx);
+        self.start_load(cx);
         let finished = cx.moves.take_moved();
         if finished.is_empty() {
             return;

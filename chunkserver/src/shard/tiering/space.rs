@@ -77,13 +77,16 @@ struct Slots {
     capacity: u64,
     free: u64,
     reserve: u64,
+    /// Those that hold this shard's pieces. The policy counts them as spare.
+    pieces: u64,
 }
 
-/// The space of each tier, for a shard that has `residents` chunks on them and `moving` in flight.
+/// The space of each tier, for a shard that has `residents` chunks on them, `moving` in flight, and `piece_slots` on the fastest.
 pub(super) fn rooms(
     store: &Store,
     moving: &(impl Iterator<Item = Move> + Clone),
     residents: [u64; TIERS],
+    piece_slots: u64,
 ) -> [Option<Room>; TIERS] {
     let mut tiers = [None::<Slots>; TIERS];
     for (index, device) in store.devices().iter().enumerate() {
@@ -94,6 +97,9 @@ pub(super) fn rooms(
             slots.free += u64::from(free);
             slots.reserve += u64::from(store.reserve_slots(index) + SWAP_SLOTS.min(capacity / 8));
         }
+    }
+    if let Some(fastest) = tiers.iter_mut().flatten().next() {
+        fastest.pieces = piece_slots;
     }
     if let Some(slowest) = tiers.iter_mut().flatten().last() {
         slowest.reserve = 0;
@@ -107,17 +113,17 @@ pub(super) fn rooms(
 
 /// An arriving chunk may or may not have taken its slot yet, so each figure assumes the case that causes no move.
 fn room(slots: Slots, (arriving, leaving): (u64, u64), resident: u64, shards: u64) -> Room {
-    let Slots { capacity, free, mut reserve } = slots;
+    let Slots { capacity, free, mut reserve, pieces } = slots;
     // A sixteenth may be in mixed slots, which hold no chunk.
     let share = (capacity - capacity / 16).saturating_sub(reserve) / shards;
     // A shard below its share takes part of the reserve, which the shards above their share then restore.
-    if shards > 1 && resident < share {
+    if shards > 1 && resident + pieces < share {
         reserve /= 2;
     }
     Room {
         capacity: capacity / shards,
-        spare: (free + leaving).saturating_sub(reserve + arriving),
-        excess: reserve.saturating_sub(free + leaving),
+        spare: (free + pieces + leaving).saturating_sub(reserve + arriving),
+        excess: reserve.saturating_sub(free + pieces + leaving),
         is_full: free <= arriving,
         is_exhausted: false,
     }
@@ -129,11 +135,13 @@ mod tests {
 
     #[test]
     fn a_shard_below_its_share_gains_space_from_the_others() {
-        let full = Slots { capacity: 160, free: 10, reserve: 10 };
+        let full = Slots { capacity: 160, free: 10, reserve: 10, pieces: 0 };
         assert_eq!(room(full, (0, 0), 150, 1).spare, 0);
         assert_eq!(room(full, (0, 0), 0, 2).spare, 5);
         let borrowed = Slots { free: 5, ..full };
         assert_eq!([0, 150].map(|resident| room(borrowed, (0, 0), resident, 2).excess), [0, 5]);
         assert_eq!(room(borrowed, (0, 5), 150, 2).excess, 0, "the demotions are under way");
+        let of_pieces = room(Slots { pieces: 150, ..borrowed }, (0, 0), 0, 2);
+        assert_eq!(of_pieces.spare, 145, "pieces above the share give way too");
     }
 }

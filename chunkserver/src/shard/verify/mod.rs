@@ -34,7 +34,7 @@ use super::{
 use crate::{
     budget::Work,
     replica::Time,
-    store::{Contents, Destaging, Reads, chunk_extent},
+    store::{Contents, Destaging, chunk_extent},
 };
 
 /// Chunks that a shard compares at a time as primary.
@@ -73,7 +73,6 @@ context!(with_verifier(verifier: Verifier) {
     events: &'a mut Events,
 } store {
     contents: &'a Contents,
-    reads: &'a mut Reads,
     destaging: &'a mut Destaging,
 });
 
@@ -226,8 +225,7 @@ impl Verifier {
                     chunk_extent(chunk, cx.local.segment_bytes).expect("checked on receipt");
                 let mut read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
                 if !is_primary {
-                    // Neither the cache nor block repair may hide corruption on the destination.
-                    cx.reads.evict(id, extent);
+                    // Block repair must not hide corruption on the destination.
                     read = read.once();
                 }
                 cx.events.read(read);

@@ -16,8 +16,6 @@ use std::{
 
 use bytes::Bytes;
 use tidewater_proto::{
-    aligned::AlignedBuf,
-    checksum,
     geometry::BLOCK_BYTES,
     ids::{ReplicaId, Sequence},
 };
@@ -30,6 +28,7 @@ use crate::store::{
     read::{
         reader::{Runs, hole, resolve, runs, verified},
         row::CachedRow,
+        span::read_span,
     },
 };
 
@@ -116,7 +115,8 @@ impl Staging {
         Staged { request, id, sums: row.sums }
     }
 
-    fn hold(&self) -> RwLockReadGuard<'_, ()> {
+    /// Delays [`cancel_all`](Self::cancel_all) until the guard is dropped.
+    pub(in crate::store) fn hold(&self) -> RwLockReadGuard<'_, ()> {
         self.unlisted.read().expect("lock is not poisoned")
     }
 
@@ -181,7 +181,7 @@ impl Mover {
             return Ok(Some(store.staging.list(request, place(slot), row)));
         }
         drop(holding);
-        let Some((offset, data)) = self.read(&row, from)? else { return Ok(None) };
+        let Some((offset, data)) = self.read(&row)? else { return Ok(None) };
         if device.tier < store.named_device(from.device)?.tier {
             let buffer = Buffer { row: (&row).into(), offset, data: data.clone() };
             store.staging.buffers().insert(key, Arc::new(buffer));
@@ -195,27 +195,12 @@ impl Mover {
     }
 
     /// Returns the offset and data of the span from the first to the last written block, or `None` if a block is
-    /// corrupt or is being overwritten. The span includes holes, because skipping them would cost seeks.
-    fn read(&self, row: &ChunkRow, from: Place) -> Result<Option<(u64, Bytes)>, Fault> {
+    /// corrupt or is being overwritten.
+    fn read(&self, row: &ChunkRow) -> Result<Option<(u64, Bytes)>, Fault> {
         let first = row.sums.iter().position(Option::is_some).unwrap_or(0);
         let last = row.sums.iter().rposition(Option::is_some).unwrap_or(0);
-        let offset = first as u64 * BLOCK_BYTES;
-        let device = self.store.named_device(from.device)?;
-        let mut data = AlignedBuf::stale((last + 1 - first) * BLOCK);
-        device.read_background(from.slot, offset, &mut data)?;
-        for run in row.away_runs() {
-            let (block, spot) = run[0];
-            let bytes = &mut data[(usize::from(block) - first) * BLOCK..][..run.len() * BLOCK];
-            device.read(spot.slot, u64::from(spot.block) * BLOCK_BYTES, bytes)?;
-        }
-        for (bytes, sum) in data.chunks_exact_mut(BLOCK).zip(&row.sums[first..]) {
-            match sum {
-                Some(sum) if checksum::sum(bytes) != *sum => return Ok(None),
-                Some(_) => {}
-                None => bytes.fill(0),
-            }
-        }
-        Ok(Some((offset, data.freeze())))
+        let data = read_span(&self.store, row, first..last + 1, Device::read_background)?;
+        Ok(data.map(|data| (first as u64 * BLOCK_BYTES, data)))
     }
 }
 

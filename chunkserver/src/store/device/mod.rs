@@ -152,6 +152,8 @@ pub struct Device {
     slots: Mutex<Slots>,
     /// How many of the allocated slots are mixed slots.
     mixed: AtomicU32,
+    /// How many of the allocated slots hold pieces.
+    piece_slots: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<Option<Growth>>,
     threads: IoThreads,
@@ -230,6 +232,7 @@ impl Device {
             file,
             slots: Mutex::new(slots),
             mixed: AtomicU32::new(0),
+            piece_slots: AtomicU32::new(0),
             growing: Mutex::default(),
             threads: IoThreads::new(spec.execution),
             is_isolated: spec.has_siblings && spec.execution == Execution::Threads,
@@ -305,16 +308,30 @@ impl Device {
         self.mixed.fetch_sub(1, Ordering::Relaxed);
     }
 
+    pub(super) fn count_piece_slot(&self) {
+        self.piece_slots.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn uncount_piece_slot(&self) {
+        self.piece_slots.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// The space that holds copies of parts of slower chunks. It does not count as used.
+    pub(crate) fn piece_bytes(&self) -> u64 {
+        u64::from(self.piece_slots.load(Ordering::Relaxed)) * CHUNK_BYTES
+    }
+
     /// Returns the available and total slot counts.
     pub fn room(&self) -> (u32, u32) {
         let slots = self.slots();
         (slots.available(), slots.capacity())
     }
 
-    /// Number of allocated slots, except mixed slots, which give way to new chunks.
+    /// Number of allocated slots, except mixed slots and those of pieces, which give way to new chunks.
     pub(crate) fn used_slots(&self) -> u32 {
         let (available, capacity) = self.room();
-        (capacity - available).saturating_sub(self.mixed.load(Ordering::Relaxed))
+        let mixed = self.mixed.load(Ordering::Relaxed);
+        (capacity - available).saturating_sub(mixed + self.piece_slots.load(Ordering::Relaxed))
     }
 
     /// Total time with an operation in flight since the device was opened.
@@ -468,7 +485,7 @@ impl Device {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<(), DeviceError> {
-        self.read_by(self.piece_bytes(), false, slot, offset, buf)
+        self.read_by(self.background_bytes(), false, slot, offset, buf)
     }
 
     fn read_by(
@@ -501,7 +518,7 @@ impl Device {
         let mut at = slot_offset(slot) + offset;
         self.enter(at, data.iter().map(Bytes::len).sum())?;
         for data in data {
-            for piece in data.chunks(self.piece_bytes()).map(|piece| data.slice_ref(piece)) {
+            for piece in data.chunks(self.background_bytes()).map(|piece| data.slice_ref(piece)) {
                 let len = piece.len() as u64;
                 let write = || self.call_write(move |file| file.write_at(at, &piece));
                 self.condition.writes.run(write)?;
@@ -513,7 +530,7 @@ impl Device {
 
     /// Size of a background I/O. Chunks are not split where each piece would cost a seek or count against a
     /// limit.
-    fn piece_bytes(&self) -> usize {
+    fn background_bytes(&self) -> usize {
         let whole = self.tier == Tier::Hdd || !self.is_unlimited();
         if whole { CHUNK_BYTES as usize } else { PIECE_BYTES }
     }

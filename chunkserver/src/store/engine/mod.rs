@@ -75,6 +75,7 @@ use crate::store::{
     disk::DiskError,
     executor::Inbox,
     journal::writer,
+    pieces,
     read::{locator::Located, reader},
 };
 pub(crate) use accounts::{Accounts, Budget};
@@ -136,6 +137,7 @@ enum Report {
     Destage(destage::Report),
     Read(reader::Report),
     Located(Located),
+    Piece(pieces::Written),
 }
 
 impl From<Result<writer::Written, DiskError>> for Report {
@@ -159,6 +161,12 @@ impl From<reader::Report> for Report {
 impl From<Located> for Report {
     fn from(report: Located) -> Self {
         Self::Located(report)
+    }
+}
+
+impl From<pieces::Written> for Report {
+    fn from(report: pieces::Written) -> Self {
+        Self::Piece(report)
     }
 }
 
@@ -265,6 +273,7 @@ impl ShardStore {
                         }
                     }
                     Report::Located(located) => self.reads.located(&self.contents, located),
+                    Report::Piece(written) => self.reads.pieces.written(&written),
                 }
             }
             self.reads.submit_without_waiting();

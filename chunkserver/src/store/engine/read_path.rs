@@ -86,6 +86,7 @@ impl ReadHandler<'_> {
         report: Report,
         out: &mut Vec<Completion>,
     ) -> Result<(), Failure> {
+        let Some(report) = self.reads.settle_pieces(self.contents, report) else { return Ok(()) };
         let Report { job, found, row } = report;
         let changed = self.contents.changed(job.replica, job.chunk);
         let is_current = row.as_ref().is_some_and(|row| changed == Some(row.changed));

@@ -27,6 +27,7 @@ use crate::store::{
     destage::Changed,
     executor::{Inbox, WorkerPool},
     overlay::{Look, look, patch},
+    pieces::{Pieces, Route},
     read::{
         cache::Cache,
         fetcher::Fetcher,
@@ -35,6 +36,7 @@ use crate::store::{
         row::CachedRow,
     },
 };
+use crate::tiering::{Access, ChunkId, Run as PieceRun, SegmentKey};
 
 /// A read of this many blocks of a chunk ignores the cache. A hit would save no disk operation, but would split the
 /// read into runs that must be copied together.
@@ -74,6 +76,7 @@ pub(crate) struct Reads {
     /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
     priority_readers: Option<WorkerPool<Reader>>,
     has_priority: bool,
+    pub(crate) pieces: Pieces,
     /// A parked read waits for a copy to be destaged.
     wants_round: bool,
     inbox: Arc<Inbox<super::Report>>,
@@ -102,6 +105,8 @@ impl Reads {
             let locators = (0..threads).map(|_| locator.sibling()).collect();
             WorkerPool::start(store.execution, &format!("locate-{shard}"), locators, inbox)
         };
+        // The index of pieces takes the other half.
+        let cache_bytes = store.config.cache_bytes / if store.has_slow_tier() { 2 } else { 1 };
         Ok(Self {
             locators: store.is_fast().then(locators).transpose()?,
             locator,
@@ -112,12 +117,13 @@ impl Reads {
             inline: Reader::new(store.clone()),
             fetcher: Fetcher::new(store.clone()),
             rows: Cache::new(store.config.cached_rows()),
-            blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
+            blocks: Cache::new((cache_bytes / BLOCK_BYTES) as usize),
             reader: pool(format!("read-{shard}"), threads, Reader::new)?,
             aside: pool(format!("aside-{shard}"), 1, Reader::aside)?,
             slow_readers: slow.map(|device| own(device.id)).collect::<io::Result<_>>()?,
             priority_readers: is_limited.then(priority).transpose()?,
             has_priority: false,
+            pieces: Pieces::start(store, shard, inbox)?,
             wants_round: false,
             inbox: inbox.clone(),
         })
@@ -147,15 +153,7 @@ impl Reads {
             let target = (stored != chunk).then_some(chunk);
             let mapped = contents.mapped(replica, stored);
             let lossy = reading.mode == ReadMode::Lossy;
-            let mut job = Job {
-                id: 0,
-                replica,
-                chunk: stored,
-                target,
-                blocks: SmallVec::new(),
-                exactly: None,
-                lossy,
-            };
+            let mut job = Job { target, lossy, ..Job::new(replica, stored) };
             let blocks = blocks_in(extent, chunk);
             let uses_cache = reading.uses_cache && blocks.len() < LONG_BLOCKS_MIN;
             for block in blocks {
@@ -268,6 +266,9 @@ impl Reads {
                 self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
                 continue;
             }
+            let job =
+                if uses_cache && is_first { self.try_pieces(contents, job) } else { Some(job) };
+            let Some(job) = job else { continue };
             let device = contents.device_id(job.replica, job.chunk);
             // On a throttled device, a priority read must not queue behind ordinary ones.
             if self.has_priority
@@ -313,6 +314,67 @@ impl Reads {
     fn give(&mut self, device: Option<u16>, job: Job) {
         let own = device.and_then(|id| self.slow_readers.get_mut(&id));
         own.unwrap_or(&mut self.reader).give(job);
+    }
+
+    /// Lets pieces serve a job. Returns the job if it needs the chunk's own device.
+    fn try_pieces(&mut self, contents: &Contents, job: Job) -> Option<Job> {
+        let Some(segment) = slow_segment(contents, job.replica, job.chunk) else {
+            return Some(job);
+        };
+        // A priority read must not wait for a fill that queues behind ordinary reads.
+        match self.pieces.route(segment, job, !self.has_priority) {
+            Route::Device(job) => return Some(job),
+            Route::Flash(job) => self.reader.give(job),
+            Route::Waits => {}
+        }
+        None
+    }
+
+    /// Fills the wanted pieces of a chunk ahead of their reader.
+    pub(crate) fn load_pieces(&mut self, contents: &Contents, replica: ReplicaId, chunk: u32) {
+        let job = self.try_pieces(contents, Job::new(replica, chunk));
+        if let Some(job) = job.filter(|job| job.plan.is_some()) {
+            self.give(contents.device_id(replica, chunk), job);
+        }
+    }
+
+    /// Ends a job's use of pieces. Returns its report, unless it was a load or must now read the chunk itself.
+    pub(super) fn settle_pieces(
+        &mut self,
+        contents: &Contents,
+        mut report: Report,
+    ) -> Option<Report> {
+        let Some(plan) = report.job.plan.take() else { return Some(report) };
+        let is_served = self.pieces.finish(&plan, matches!(report.found, Found::Blocks(_)));
+        for job in self.pieces.take_waiting() {
+            if let Some(job) = self.try_pieces(contents, job) {
+                self.give(contents.device_id(job.replica, job.chunk), job);
+            }
+        }
+        if report.job.blocks.is_empty() {
+            return None;
+        }
+        if !is_served {
+            self.give(contents.device_id(report.job.replica, report.job.chunk), report.job);
+            return None;
+        }
+        Some(report)
+    }
+
+    /// Index of the device whose pieces would serve the start of a read, if any.
+    pub(crate) fn piece_device(
+        &self,
+        contents: &Contents,
+        replica: ReplicaId,
+        extent: Extent,
+    ) -> Option<usize> {
+        let chunk = extent.chunks().start;
+        let segment = slow_segment(contents, replica, chunk)?;
+        let access =
+            Access { segment, offset: extent.offset(), bytes: extent.len(), is_read: true };
+        let run = PieceRun::of_access(&access, ChunkId { segment, chunk: chunk.try_into().ok()? });
+        let id = self.pieces.device_of(&run)?;
+        contents.devices().iter().position(|device| device.id == id)
     }
 
     /// Looks up an uncached chunk row in the catalog, so that the data can then be read with `io_uring`. Returns the job
@@ -420,6 +482,7 @@ impl Reads {
         for pool in self.priority_readers.iter_mut().chain(self.slow_readers.values_mut()) {
             pool.turn(&self.inbox);
         }
+        self.pieces.turn(&self.inbox);
     }
 
     /// Caches the blocks of a short read that have no overlay changes. The caller checks that the row is
@@ -515,15 +578,7 @@ impl Reads {
     pub(crate) fn probe_devices(&mut self, tag: u64) {
         let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block");
         let reading = PendingRead::new(ReplicaId::default(), extent, ReadMode::Background, tag);
-        let nothing = Job {
-            id: self.register(reading, 1),
-            replica: ReplicaId::default(),
-            chunk: 0,
-            target: None,
-            blocks: SmallVec::new(),
-            exactly: None,
-            lossy: false,
-        };
+        let nothing = Job { id: self.register(reading, 1), ..Job::new(ReplicaId::default(), 0) };
         self.aside.give(nothing);
     }
 
@@ -541,6 +596,16 @@ impl Reads {
     pub(crate) fn bytes_being_read(&self) -> u64 {
         self.pending.values().map(|reading| reading.extent.len()).sum()
     }
+}
+
+/// The segment of a chunk that is on a slow device. Only such chunks have pieces.
+fn slow_segment(contents: &Contents, replica: ReplicaId, chunk: u32) -> Option<SegmentKey> {
+    // The common server without a slow tier must not pay for a look-up.
+    if contents.devices().len() == 1 || !contents.is_slow(contents.device_id(replica, chunk)?) {
+        return None;
+    }
+    let segment = contents.replicas().get(&replica)?.segment;
+    Some((segment.volume.0, segment.index))
 }
 
 /// Blocks of the extent that lie in the chunk.

@@ -292,8 +292,7 @@ mod tests {
         let found = |corrupt: Option<usize>| {
             let replica = ReplicaId(1);
             let blocks = vec![3, 5].into();
-            let job =
-                Job { id: 1, replica, chunk: 0, target: None, blocks, exactly: None, lossy: false };
+            let job = Job { id: 1, blocks, ..Job::new(replica, 0) };
             let row = Arc::new(CachedRow::from(&row()));
             let runs = Runs::new();
             let mut fetch =

@@ -5,3 +5,4 @@ pub(super) mod fetcher;
 pub(super) mod locator;
 pub(super) mod reader;
 pub(super) mod row;
+pub(super) mod span;

@@ -17,6 +17,7 @@ use crate::store::{
     device::{Device, DeviceError},
     directory::Store,
     executor::Worker,
+    pieces::Plan,
     read::row::CachedRow,
 };
 
@@ -37,15 +38,32 @@ pub(crate) struct Job {
     pub(crate) chunk: u32,
     /// The copy of `chunk` for which the blocks are read, if any. It has not been destaged.
     pub(crate) target: Option<u32>,
-    /// Ascending block numbers within the chunk. An empty list requests a latency probe of every device.
+    /// Ascending block numbers within the chunk. Without a `plan`, an empty list requests a latency probe of every device.
     pub(crate) blocks: SmallVec<[u16; 8]>,
     /// The chunk version required, if the caller will patch overlay sectors over the result.
     pub(crate) exactly: Option<Sequence>,
     /// Mark corrupt blocks as lost instead of failing the job.
     pub(crate) lossy: bool,
+    /// Set if pieces supply the blocks.
+    pub(crate) plan: Option<Box<Plan>>,
 }
 
 impl Job {
+    /// A job without blocks.
+    pub(crate) fn new(replica: ReplicaId, chunk: u32) -> Self {
+        let blocks = SmallVec::new();
+        Self {
+            id: 0,
+            replica,
+            chunk,
+            target: None,
+            blocks,
+            exactly: None,
+            lossy: false,
+            plan: None,
+        }
+    }
+
     /// Short reads are cached, and run on the shard's thread if no other is in flight and the device is prompt.
     pub(crate) fn is_short(&self) -> bool {
         self.blocks.len() <= SHORT_BLOCKS_MAX && !self.lossy
@@ -131,7 +149,13 @@ impl Reader {
     }
 
     /// Runs a job on the calling thread.
-    pub(crate) fn report(&self, job: Job) -> Report {
+    pub(crate) fn report(&self, mut job: Job) -> Report {
+        if let Some((runs, row)) = self.read_pieces(&mut job) {
+            return Report { job, found: Found::Blocks(runs), row: Some(Arc::new(row)) };
+        }
+        if job.plan.is_some() {
+            return Report { job, found: Found::Mismatch, row: None };
+        }
         let began = self.store.time.now();
         let (found, row) = self.read(&job).unwrap_or_else(|fault| (Found::Failed(fault), None));
         let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
@@ -139,6 +163,18 @@ impl Reader {
             device.condition.short_reads.record(began, self.store.time.now());
         }
         Report { job, found, row }
+    }
+
+    /// Runs the job's plan. Returns `None` if it has none, or if the plan fails.
+    fn read_pieces(&self, job: &mut Job) -> Option<(Runs, CachedRow)> {
+        let plan = job.plan.as_mut()?;
+        let stored = resolve(&self.store, job.replica, job.chunk).ok()??;
+        if job.exactly.is_some_and(|changed| changed != stored.changed) {
+            return None;
+        }
+        let row = CachedRow::from(&stored);
+        let read = if self.has_priority { Device::read_with_priority } else { Device::read };
+        Some((plan.run(&self.store, &stored, &row, &job.blocks, read)?, row))
     }
 
     fn read(&self, job: &Job) -> Result<(Found, Option<Arc<CachedRow>>), Fault> {

@@ -11,6 +11,7 @@ mod mixed;
 mod model;
 mod patches;
 mod pauses;
+mod pieces;
 mod real;
 mod rows;
 mod startup;

@@ -42,6 +42,20 @@ impl Cache {
         }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.residents.len()
+    }
+
+    /// Whether the cache has little or none of its capacity left.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.residents.len() >= self.capacity - self.capacity / 16
+    }
+
+    /// Whether the piece is resident, and has been read since its fill began.
+    pub(super) fn is_read(&self, id: PieceId) -> bool {
+        self.residents.get(&id).is_some_and(|resident| resident.counted_at.is_some())
+    }
+
     pub(super) fn contains(&self, id: PieceId) -> bool {
         self.residents.contains_key(&id)
     }

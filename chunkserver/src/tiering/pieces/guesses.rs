@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use super::{PieceId, Run};
 use crate::tiering::{
-    SegmentKey,
     history::ENTRIES_MAX,
     prediction::{Predictor, Terms},
 };
 
 #[derive(Debug, Default)]
 pub(super) struct Guesses {
-    predictor: Predictor,
+    pub(super) predictor: Predictor,
     /// The volume of the latest followed guess.
     volume: u64,
     /// The time at which the disk ends that guess's load.
@@ -59,13 +58,5 @@ impl Guesses {
         if let Some(unit) = id.unit() {
             self.predictor.evicted(unit);
         }
-    }
-
-    pub(super) fn remove_segment(&mut self, segment: SegmentKey) {
-        self.predictor.remove_segment(segment);
-    }
-
-    pub(super) fn remove_volume(&mut self, volume: u64) {
-        self.predictor.remove_volume(volume);
     }
 }

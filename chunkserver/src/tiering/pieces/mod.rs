@@ -1,6 +1,6 @@
 //! Chooses the *pieces* on the fastest tier: clean copies of small parts of slow chunks. See ADR 0031.
 //!
-//! A read that misses fills its pieces, and a write drops them. Only the replay enables pieces; the store has none.
+//! A read that misses fills its pieces, and a write drops them.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -22,20 +22,23 @@ mod share;
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    ops::RangeInclusive,
     time::Duration,
 };
 
-use super::{ChunkId, SegmentKey, Timing};
+use super::{ChunkId, SegmentKey, Timing, prediction::Predictor};
 use cache::Cache;
 use contest::Contest;
 use guesses::Guesses;
 use neighbours::Neighbours;
-pub(crate) use run::{CHUNK_PIECES, PieceId, Run};
+pub(crate) use run::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run};
 use share::Share;
 
+/// The slots that a shard with default memory may fill with pieces.
+pub(crate) const PIECE_SLOTS_DEFAULT: u64 = 3_276;
 /// Loads that may wait for the disk. The oldest is dropped.
 const LOADS_MAX: usize = 32;
-/// Weight of the newest sample in the share of hurried reads.
+/// Weight of the newest sample in the share of hurried reads, and in their length.
 const SAMPLE_WEIGHT: f32 = 1.0 / 32.0;
 
 /// Where a read gets its part of one chunk.
@@ -68,6 +71,15 @@ enum Load {
     Guess(PieceId),
 }
 
+impl Load {
+    fn chunk(&self) -> ChunkId {
+        match self {
+            Self::Neighbours(run) => run.first().chunk(),
+            Self::Guess(id) => id.chunk(),
+        }
+    }
+}
+
 /// The pieces of one shard.
 ///
 /// While chunks lead the [`Contest`], the pieces are *inactive*: the store holds none, and the cache only simulates a
@@ -80,8 +92,14 @@ pub(super) struct Pieces {
     share: Share,
     contest: Contest,
     timing: Timing,
+    /// The most slots that pieces may fill.
+    slots_max: u64,
     /// The slots of the fastest tier that chunks leave free.
     room: u64,
+    /// The segments whose reads this server has served since it last heard from another primary.
+    served: BTreeSet<SegmentKey>,
+    /// The mean number of pieces in a read that misses. A guess names only the first.
+    miss_length: f32,
     loads: VecDeque<Load>,
     /// Pieces that the store has yet to free.
     dropped: BTreeSet<PieceId>,
@@ -102,7 +120,10 @@ impl Pieces {
             share: Share::new(slots),
             contest: Contest::new(slots),
             timing,
+            slots_max: slots,
             room: 0,
+            served: BTreeSet::new(),
+            miss_length: 1.0,
             loads: VecDeque::new(),
             dropped: BTreeSet::new(),
             cold_at: None,
@@ -117,12 +138,44 @@ impl Pieces {
 
     /// The slots to which pieces are entitled. They also use any others that are free.
     pub(super) fn slots(&self) -> u64 {
-        if self.is_active() { self.share.slots() } else { 0 }
+        if self.is_active() { self.share.slots(self.cache.len()) } else { 0 }
     }
 
-    pub(super) fn set_room(&mut self, slots: u64) {
-        self.room = slots;
+    pub(super) fn room(&self) -> u64 {
+        self.room
+    }
+
+    /// Sets the slots that chunks leave `spare`. New chunks take slots without asking, so pieces keep their entitlement while
+    /// demotions can restore it.
+    pub(super) fn set_room(&mut self, spare: u64, can_demote: bool) {
+        let held = self.cache.len().div_ceil(CHUNK_PIECES as usize) as u64;
+        self.room = if can_demote { spare.max(held.min(self.slots())) } else { spare };
         self.evict_excess();
+    }
+
+    /// Whether pieces serve a slow chunk's readers at least as well as its promotion to a tier of `capacity` slots would.
+    pub(super) fn suffice_for(&self, chunk: ChunkId, capacity: u64) -> bool {
+        // Flash that the memory for pieces cannot cover must hold chunks.
+        let is_out_of_memory = self.slots_max < capacity && self.cache.is_nearly_full();
+        // A whole chunk takes the same space, but needs less memory and survives a restart.
+        let is_complete = || Run::of_chunk(chunk).ids().all(|id| self.cache.is_read(id));
+        self.is_active()
+            && self.served.contains(&chunk.segment)
+            && !is_out_of_memory
+            && !is_complete()
+    }
+
+    pub(super) fn predictor(&self) -> &Predictor {
+        &self.guesses.predictor
+    }
+
+    pub(super) fn predictor_mut(&mut self) -> &mut Predictor {
+        &mut self.guesses.predictor
+    }
+
+    /// Records that another server serves the segment's reads. Only chunks can keep this replica warm.
+    pub(super) fn follow(&mut self, segment: SegmentKey) {
+        self.served.remove(&segment);
     }
 
     /// Records a read, and returns its source.
@@ -131,6 +184,7 @@ impl Pieces {
             let is_hurried = reader.time < cold_at + reader.delay;
             self.hurried += SAMPLE_WEIGHT * (f32::from(is_hurried) - self.hurried);
         }
+        self.served.insert(run.segment);
         self.neighbours.read(run);
         self.wait = Some(0.0);
         if self.is_active() && !reader.is_slow {
@@ -181,6 +235,7 @@ impl Pieces {
         }
         let Some(missing) = missing else { return Source::Pieces };
         self.share.missed(missing.first());
+        self.miss_length += SAMPLE_WEIGHT * (run.pieces.len() as f32 - self.miss_length);
         Source::Fill(self.cache.missing(&wanted).unwrap_or(missing))
     }
 
@@ -233,15 +288,20 @@ impl Pieces {
     }
 
     pub(super) fn remove_segment(&mut self, segment: SegmentKey) {
-        let id = |piece| PieceId { segment, piece };
-        for id in self.cache.ids(id(0)..=id(u32::MAX)) {
-            self.remove(id);
-        }
-        self.guesses.remove_segment(segment);
+        self.drop_segments(segment..=segment);
+        self.served.remove(&segment);
+        self.guesses.predictor.remove_segment(segment);
     }
 
-    pub(super) fn remove_volume(&mut self, volume: u64) {
-        self.guesses.remove_volume(volume);
+    /// Drops the pieces of some segments, with their loads and their claim to space.
+    pub(super) fn drop_segments(&mut self, segments: RangeInclusive<SegmentKey>) {
+        let first = PieceId { segment: *segments.start(), piece: 0 };
+        let last = PieceId { segment: *segments.end(), piece: u32::MAX };
+        for id in self.cache.ids(first..=last) {
+            self.remove(id);
+        }
+        self.share.forget_pieces(first..=last);
+        self.loads.retain(|load| !segments.contains(&load.chunk().segment));
     }
 
     fn queue(&mut self, load: Load) {
@@ -255,8 +315,8 @@ impl Pieces {
         self.loads.push_back(load);
     }
 
-    pub(super) fn has_loads(&self) -> bool {
-        !self.loads.is_empty()
+    pub(super) fn next_loaded_chunk(&self) -> Option<ChunkId> {
+        self.loads.front().map(Load::chunk)
     }
 
     pub(super) fn next_load(
@@ -269,7 +329,8 @@ impl Pieces {
                 Load::Neighbours(run) => run.clone(),
                 Load::Guess(id) if self.cache.contains(*id) => continue,
                 Load::Guess(id) => {
-                    let run = Run { segment: id.segment, pieces: id.piece..id.piece + 1 };
+                    let end = id.piece + self.miss_length.round() as u32;
+                    let run = Run { segment: id.segment, pieces: id.piece..end };
                     Run::within(id.chunk(), self.neighbours.window(&run, &self.cache))
                 }
             };
@@ -289,6 +350,13 @@ impl Pieces {
 
     pub(super) fn loaded(&mut self, id: PieceId) {
         self.cache.loaded(id);
+    }
+
+    pub(super) fn lost(&mut self, id: PieceId) {
+        // Inactive pieces are simulated, and the store cannot lose them.
+        if self.is_active() {
+            self.remove(id);
+        }
     }
 
     pub(super) fn take_dropped(&mut self) -> BTreeSet<PieceId> {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::tiering::{Access, CHUNK_BYTES, ChunkId, SegmentKey};
 
-const PIECE_BYTES: u64 = 64 << 10;
+pub(crate) const PIECE_BYTES: u64 = 64 << 10;
 pub(crate) const CHUNK_PIECES: u32 = (CHUNK_BYTES / PIECE_BYTES) as u32;
 
 /// A piece of a segment.
@@ -55,7 +55,7 @@ impl Run {
         Self { segment: id.segment, pieces: pieces.start.max(all.start)..pieces.end.min(all.end) }
     }
 
-    pub(super) fn first(&self) -> PieceId {
+    pub(crate) fn first(&self) -> PieceId {
         PieceId { segment: self.segment, piece: self.pieces.start }
     }
 

@@ -3,7 +3,7 @@
 //! Each side has a *ghost list* of the data that it most recently lacked the space for. Both lists stand for the same number
 //! of bytes, so the boundary rests where a further slot is worth as much to either side.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use super::{CHUNK_PIECES, ChunkId, PieceId};
 
@@ -65,9 +65,21 @@ impl Share {
         }
     }
 
-    /// The slots that promotions of chunks must leave to pieces.
-    pub(super) fn slots(&self) -> u64 {
-        self.target.ceil() as u64
+    /// The slots that promotions of chunks must leave to pieces, of which `residents` exist. Space that pieces have no use
+    /// for stays with chunks.
+    pub(super) fn slots(&self, residents: usize) -> u64 {
+        let wanted = residents + self.pieces.numbers.len();
+        if wanted == 0 {
+            return 0;
+        }
+        let with_headroom = wanted as f64 / f64::from(CHUNK_PIECES) + self.slots * SHARE_MIN;
+        self.target.min(with_headroom).ceil() as u64
+    }
+
+    pub(super) fn forget_pieces(&mut self, ids: RangeInclusive<PieceId>) {
+        for (_, number) in self.pieces.numbers.extract_if(ids, |_, _| true) {
+            self.pieces.by_number.remove(&number);
+        }
     }
 
     pub(super) fn piece_evicted(&mut self, id: PieceId) {

@@ -100,6 +100,7 @@ impl Policy {
     /// Whether the segment has had a cold read, here or on another replica.
     pub(crate) fn has_history(&self, segment: SegmentKey) -> bool {
         self.predictor.has_history(segment)
+            || self.pieces.as_ref().is_some_and(|pieces| pieces.predictor().has_history(segment))
     }
 
     /// Sets the timing of the slowest tier, by which moves are charged and early reads credited.
@@ -110,6 +111,14 @@ impl Policy {
 
     /// What guesses have done for the volume.
     pub(crate) fn benefit(&self, volume: u64) -> Benefit {
-        self.predictor.benefit(volume)
+        let chunks = self.predictor.benefit(volume);
+        let Some(pieces) = &self.pieces else { return chunks };
+        let pieces = pieces.predictor().benefit(volume);
+        Benefit {
+            promotions: chunks.promotions + pieces.promotions,
+            early_reads: chunks.early_reads + pieces.early_reads,
+            wasted: chunks.wasted + pieces.wasted,
+            saved: chunks.saved + pieces.saved,
+        }
     }
 }

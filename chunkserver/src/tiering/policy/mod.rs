@@ -45,6 +45,12 @@ pub struct Access {
 }
 
 impl Access {
+    fn chunks(&self) -> impl Iterator<Item = ChunkId> + use<> {
+        let segment = self.segment;
+        let chunks = self.offset / CHUNK_BYTES..(self.offset + self.bytes).div_ceil(CHUNK_BYTES);
+        chunks.filter_map(move |chunk| Some(ChunkId { segment, chunk: chunk.try_into().ok()? }))
+    }
+
     /// The disk position and length of the request's part in one of its chunks.
     pub(super) fn part(&self, chunk: u16) -> (u64, u64) {
         let first = u64::from(chunk) * CHUNK_BYTES;
@@ -108,7 +114,7 @@ pub struct Policy {
     /// Promotions that requests have triggered. The newest, at the back, goes first.
     queue: VecDeque<(ChunkId, Claim)>,
     predictor: Predictor,
-    /// `None` if the fastest tier holds only whole chunks, as on every server.
+    /// `None` if the fastest tier holds only whole chunks, because no tier is slow.
     pieces: Option<Box<Pieces>>,
     waits: Waits,
     /// Guesses that wait for a move. The oldest, at the front, is due first.
@@ -196,7 +202,7 @@ impl Policy {
             self.volumes.remove(&segment.0);
             self.predictor.remove_volume(segment.0);
             if let Some(pieces) = &mut self.pieces {
-                pieces.remove_volume(segment.0);
+                pieces.predictor_mut().remove_volume(segment.0);
             }
         }
     }
@@ -207,6 +213,7 @@ impl Policy {
             volume.set_rule(rule(id));
         }
         self.warming = self.volumes.values().filter(|volume| volume.rule.prewarm).count();
+        self.drop_forbidden_pieces();
     }
 
     /// Replaces the class boundaries.
@@ -232,16 +239,19 @@ impl Policy {
     /// Updates the space of each tier. A tier without a usable device is `None`.
     pub fn set_rooms(&mut self, rooms: [Option<Room>; TIERS]) {
         self.tiers = Tiers(rooms);
-        if let Some(pieces) = &mut self.pieces {
-            pieces.set_room(rooms[self.tiers.fastest()].map_or(0, |room| room.spare));
-        }
         for tier in 0..TIERS {
-            let is_stuck = self.lower_tier(tier, tier).is_none()
-                || self.found.victims.get(&Pool::Tier(tier)).is_none_or(VecDeque::is_empty);
+            let is_stuck = !self.can_demote(tier);
             if let Some(room) = &mut self.tiers.0[tier] {
                 room.is_exhausted = room.spare == 0 && is_stuck;
             }
         }
+        self.update_piece_room(self.can_demote(self.tiers.fastest()));
+    }
+
+    /// Whether a tier has a listed victim, and a slower tier has room for it.
+    fn can_demote(&self, tier: usize) -> bool {
+        let victims = self.found.victims.get(&Pool::Tier(tier));
+        self.lower_tier(tier, tier).is_some() && victims.is_some_and(|victims| !victims.is_empty())
     }
 
     /// Starts tracking a chunk that a replicated write has reached, without counting an access.
@@ -273,9 +283,7 @@ impl Policy {
         let is_tiered = fastest < self.tiers.slowest();
         let seen = self.streams.observe(time, access, self.delay, capacity);
         let id = |chunk: u64| Some(ChunkId { segment, chunk: chunk.try_into().ok()? });
-        let chunks =
-            access.offset / CHUNK_BYTES..(access.offset + access.bytes).div_ceil(CHUNK_BYTES);
-        for id in chunks.filter_map(id) {
+        for id in access.chunks() {
             let Some(records) = self.table.0.get_mut(&segment) else { return };
             let at = match records.find(id.chunk) {
                 Ok(at) => at,
@@ -520,7 +528,7 @@ impl Policy {
         Some([&[FORMAT_WITH_HISTORY][..], &history, &records].concat())
     }
 
-    /// Merges the result of [`export`](Self::export), in either form.
+    /// Merges the result of [`export`](Self::export), in any form.
     pub fn import(
         &mut self,
         segment: SegmentKey,
@@ -528,6 +536,10 @@ impl Policy {
         time: Duration,
         placement: &dyn Placement,
     ) {
+        if !self.table.0.contains_key(&segment) {
+            return;
+        }
+        let bytes = self.import_pieces(segment, bytes);
         let Some(records) = self.table.0.get_mut(&segment) else { return };
         let bytes = match bytes {
             [FORMAT_WITH_HISTORY, rest @ ..] => self.predictor.merge(segment, rest).unwrap_or(&[]),

@@ -148,7 +148,7 @@ impl Policy {
         if claim != Claim::Pin && (self.drain_only || !is_free) || self.tiers.0[to]?.is_full {
             return None;
         }
-        if claim != Claim::Pin && self.is_left_to_pieces(id, heat) {
+        if claim != Claim::Pin && to == self.tiers.fastest() && self.is_left_to_pieces(id, heat) {
             return None;
         }
         let reserved = if claim == Claim::Pin { 0 } else { self.reserved(to) };

@@ -3,24 +3,20 @@
 //! A driver with pieces records requests with [`Policy::access_routed`], and counts the slots of pieces as spare in
 //! [`Policy::set_rooms`]. After each request, move and load, it frees the pieces that the policy has dropped.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{Access, Policy};
 use crate::tiering::{
     heat::{AHEAD, Heat, MOVING},
     pieces::{PieceId, Pieces, Reader, Run, Source},
-    table::{ChunkId, Table},
+    prediction::Predictor,
+    table::{ChunkId, FORMAT_WITH_PIECES, SegmentKey, Table},
     volume::Volume,
 };
 
 /// Pins, quotas and expiry are defined on chunks, so pieces would evade them.
-fn allows_pieces(volumes: &BTreeMap<u64, Volume>, id: ChunkId) -> bool {
-    volumes.get(&id.segment.0).is_some_and(|Volume { rule, .. }| {
-        rule.pin.is_none() && rule.quota_ratio.is_none() && rule.cold_after.is_none()
-    })
+fn allows_pieces(Volume { rule, .. }: &Volume) -> bool {
+    rule.pin.is_none() && rule.quota_ratio.is_none() && rule.cold_after.is_none()
 }
 
 fn stays_on(table: &Table, tier: usize, id: ChunkId) -> bool {
@@ -33,6 +29,79 @@ impl Policy {
         self.pieces = Some(Box::new(Pieces::new(slots, self.waits.timing)));
     }
 
+    pub(crate) fn disable_pieces(&mut self) {
+        self.pieces = None;
+    }
+
+    pub(crate) fn has_pieces(&self) -> bool {
+        self.pieces.is_some()
+    }
+
+    /// Whether the fastest tier is too small for the slow chunks. Otherwise it can simply hold all of them.
+    fn is_flash_scarce(&self) -> bool {
+        let fastest = self.tiers.fastest();
+        let slowest = self.tiers.slowest();
+        !self.drain_only && fastest < slowest && self.residents[slowest] > self.spare(fastest)
+    }
+
+    fn uses_pieces(&self, id: ChunkId) -> bool {
+        self.is_flash_scarce() && self.volumes.get(&id.segment.0).is_some_and(allows_pieces)
+    }
+
+    /// Must follow a change of the rooms.
+    pub(super) fn update_piece_room(&mut self, can_demote: bool) {
+        let fastest = self.tiers.fastest();
+        let has_flash = !self.drain_only && fastest < self.tiers.slowest();
+        let spare = if has_flash { self.spare(fastest) } else { 0 };
+        let can_demote = can_demote && self.is_flash_scarce();
+        if let Some(pieces) = &mut self.pieces {
+            pieces.set_room(spare, can_demote);
+        }
+    }
+
+    /// The slots that the store's pieces may occupy.
+    pub(crate) fn piece_room(&self) -> u64 {
+        self.pieces.as_ref().map_or(0, |pieces| pieces.room())
+    }
+
+    /// Must follow a change of the rules.
+    pub(super) fn drop_forbidden_pieces(&mut self) {
+        let Some(pieces) = &mut self.pieces else { return };
+        for (&id, _) in self.volumes.iter().filter(|(_, volume)| !allows_pieces(volume)) {
+            pieces.drop_segments((id, 0)..=(id, u32::MAX));
+        }
+    }
+
+    /// Like [`export_with_history`](Self::export_with_history), with the order of the reads of pieces. This form needs
+    /// feature level 5.
+    pub(crate) fn export_with_pieces(
+        &self,
+        segment: SegmentKey,
+        time: Duration,
+    ) -> Option<Vec<u8>> {
+        let rest = self.export_with_history(segment, time)?;
+        let history = self.pieces.as_ref().and_then(|pieces| pieces.predictor().encode(segment));
+        let Some(history) = history else { return Some(rest) };
+        Some([&[FORMAT_WITH_PIECES][..], &history, &rest].concat())
+    }
+
+    /// Merges the part of an export that concerns pieces, and returns the rest.
+    pub(super) fn import_pieces<'a>(&mut self, segment: SegmentKey, bytes: &'a [u8]) -> &'a [u8] {
+        // A server without pieces must still skip their history.
+        let mut unused = Predictor::default();
+        let predictor = match &mut self.pieces {
+            Some(pieces) => {
+                pieces.follow(segment);
+                pieces.predictor_mut()
+            }
+            None => &mut unused,
+        };
+        match bytes {
+            [FORMAT_WITH_PIECES, rest @ ..] => predictor.merge(segment, rest).unwrap_or(&[]),
+            _ => bytes,
+        }
+    }
+
     pub(super) fn read_pieces(
         &mut self,
         time: Duration,
@@ -40,10 +109,10 @@ impl Policy {
         id: ChunkId,
         is_slow: bool,
     ) -> Source {
-        let Some(pieces) = &mut self.pieces else { return Source::Chunk };
-        if self.drain_only || !allows_pieces(&self.volumes, id) {
+        let uses_pieces = self.uses_pieces(id);
+        let Some(pieces) = self.pieces.as_mut().filter(|_| uses_pieces) else {
             return Source::Chunk;
-        }
+        };
         let reader = Reader {
             time,
             delay: self.delay,
@@ -64,25 +133,37 @@ impl Policy {
         }
     }
 
+    /// Drops the pieces that a replicated write changes, without counting an access.
+    pub(crate) fn drop_pieces(&mut self, write: &Access) {
+        let Some(pieces) = &mut self.pieces else { return };
+        for id in write.chunks() {
+            pieces.write(&Run::of_access(write, id), false);
+        }
+    }
+
     /// Whether a slow chunk must not be promoted, because it has only scattered readers and pieces serve those.
     pub(super) fn is_left_to_pieces(&self, id: ChunkId, heat: Heat) -> bool {
-        self.pieces.as_ref().is_some_and(|pieces| pieces.is_active())
-            && heat.tier() == Some(self.tiers.slowest())
+        heat.tier() == Some(self.tiers.slowest())
             && !heat.is(AHEAD)
             && heat.read_share() >= 1.0
-            && allows_pieces(&self.volumes, id)
+            && self
+                .pieces
+                .as_ref()
+                .is_some_and(|pieces| pieces.suffice_for(id, self.fast_capacity()))
+            && self.uses_pieces(id)
             && self.volumes.get(&id.segment.0).is_some_and(|own| !own.rule.prewarm)
     }
 
     /// The spare slots of a tier that promotions must leave to pieces.
     pub(in crate::tiering) fn reserved(&self, tier: usize) -> u64 {
-        let pieces = self.pieces.as_ref().filter(|_| tier == self.tiers.fastest());
+        let pieces =
+            self.pieces.as_ref().filter(|_| tier == self.tiers.fastest() && self.is_flash_scarce());
         pieces.map_or(0, |pieces| pieces.slots())
     }
 
-    /// Whether pieces wait to be loaded ahead of their reader.
-    pub(crate) fn has_loads(&self) -> bool {
-        self.pieces.as_ref().is_some_and(|pieces| pieces.has_loads())
+    /// The chunk of the first pieces that wait to be loaded ahead of their reader.
+    pub(crate) fn next_loaded_chunk(&self) -> Option<ChunkId> {
+        self.pieces.as_ref()?.next_loaded_chunk()
     }
 
     /// Starts the next load. Call it only while the slowest tier is idle.
@@ -95,6 +176,13 @@ impl Policy {
     pub(crate) fn loaded(&mut self, id: PieceId) {
         if let Some(pieces) = &mut self.pieces {
             pieces.loaded(id);
+        }
+    }
+
+    /// Records that the store no longer has a piece, or has failed to fill it.
+    pub(crate) fn lost(&mut self, id: PieceId) {
+        if let Some(pieces) = &mut self.pieces {
+            pieces.lost(id);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Drives the production policy with pieces enabled, and stands in for a store that holds them.
+//! Drives the production policy with pieces, as a server with default memory does, and stands in for the store that holds them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    super::pieces::{CHUNK_PIECES, PieceId, Run, Source},
+    super::pieces::{CHUNK_PIECES, PIECE_SLOTS_DEFAULT, PieceId, Run, Source},
     Contender, FastTier, Production, Request, Served,
 };
 
@@ -28,7 +28,7 @@ pub(super) struct Hybrid<'a> {
 
 impl<'a> Hybrid<'a> {
     pub(super) fn new(mut production: Production<'a>, capacity: usize) -> Self {
-        production.policy.enable_pieces(capacity as u64);
+        production.policy.enable_pieces(PIECE_SLOTS_DEFAULT.min(capacity as u64));
         Self { production, stored: BTreeMap::new(), loading: VecDeque::new(), wasted: 0 }
     }
 
@@ -117,7 +117,7 @@ impl Contender for Hybrid<'_> {
             self.production.update(now, tier);
         }
         self.free_dropped(tier);
-        if self.production.policy.has_loads()
+        if self.production.policy.next_loaded_chunk().is_some()
             && tier.arm.free_at <= now
             && tier.allows_move(now)
             && let Some(run) = self.production.policy.next_load(now)

@@ -105,7 +105,7 @@ pub struct Setup {
 /// The result of one policy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Score {
-    /// `tidewater`, `static`, `lru`, `lfu`, `oracle`, `no-prediction`, or `no-kept-copy`, which also does not predict.
+    /// `tidewater`, `static`, `lru`, `lfu`, `oracle`, `no-prediction`, which also has no pieces, or `no-kept-copy`, which lacks all three.
     pub name: &'static str,
     /// Share of the scored chunk accesses that the fast tier served.
     pub hit_ratio: f64,
@@ -181,6 +181,10 @@ impl<'a> Trace<'a> {
         Production::new(&self.ids, self.capacity, self.setup.delay, rule)
     }
 
+    fn hybrid(&self, no_prediction: bool) -> Hybrid<'_> {
+        Hybrid::new(self.production(no_prediction), self.capacity)
+    }
+
     fn score(
         &self,
         name: &'static str,
@@ -209,7 +213,7 @@ pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn F
         score
     };
     // Separate statements free each policy's memory before the next one runs.
-    let mut scores = vec![score("tidewater", 0.3, &mut trace.production(false))];
+    let mut scores = vec![score("tidewater", 0.3, &mut trace.hybrid(false))];
     scores.push(score("static", 0.05, &mut Static));
     scores.push(score("lru", 0.05, &mut Reactive::lru(chunks)));
     scores.push(score("lfu", 0.05, &mut Reactive::lfu(chunks)));
@@ -224,15 +228,14 @@ pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn F
     Outcome { data_bytes: bytes(trace.touched), fast_bytes: bytes(trace.capacity), scores }
 }
 
-/// Scores the production policy with 64 KiB pieces beside its chunks, which servers do not implement, as `hybrid` and
-/// `hybrid-no-prediction`. Passes the fraction completed to `progress`.
-pub fn replay_hybrid(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> [Score; 2] {
+/// Separates the gains of the production policy: `chunks-only` predicts without pieces, and `pieces-no-prediction` does the
+/// reverse. Passes the fraction completed to `progress`.
+pub fn replay_parts(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> [Score; 2] {
     let trace = Trace::new(requests, setup);
-    let score = |name, no_prediction, done: f64| {
-        let mut hybrid = Hybrid::new(trace.production(no_prediction), trace.capacity);
-        trace.score(name, &mut hybrid, &|part| progress(done + part / 2.0))
-    };
-    [score("hybrid", false, 0.0), score("hybrid-no-prediction", true, 0.5)]
+    let first_half = |part: f64| progress(part / 2.0);
+    let second_half = |part: f64| progress(0.5 + part / 2.0);
+    let chunks = trace.score("chunks-only", &mut trace.production(false), &first_half);
+    [chunks, trace.score("pieces-no-prediction", &mut trace.hybrid(true), &second_half)]
 }
 
 /// Scores a cache of 256 KiB pieces with `fast_bytes` of flash, which servers do not implement. Its ratios count

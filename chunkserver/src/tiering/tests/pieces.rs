@@ -10,20 +10,26 @@ use crate::{
     arm::Speed,
     tiering::{
         pieces::Source,
-        replay::{Score, replay_hybrid},
+        replay::{Score, replay_parts},
     },
 };
 
 const PIECE: u64 = 64 << 10;
 
-fn hybrid(requests: &[Request]) -> [Score; 2] {
-    replay_hybrid(requests, SETUP, &|_| ())
+/// The scores with pieces, with prediction and without it.
+fn hybrid(requests: &[Request], setup: Setup) -> [Score; 2] {
+    [replay(requests, setup).scores[0], replay_parts(requests, setup, &|_| ())[1]]
 }
 
 fn model() -> Model {
-    let mut model = Model::new([32, 0, 9_999], 1_000);
+    model_with(32, 32)
+}
+
+/// A model with `flash` slots, of which pieces may fill `piece_slots`.
+fn model_with(flash: u64, piece_slots: u64) -> Model {
+    let mut model = Model::new([flash, 0, 9_999], 1_000);
     model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
-    model.policy.enable_pieces(32);
+    model.policy.enable_pieces(piece_slots);
     model.step(STEP);
     model
 }
@@ -71,7 +77,7 @@ fn a_miss_learns_to_read_the_neighbours_that_follow_it() {
         for (request, piece) in requests.iter_mut().zip([6, 5, 4].into_iter().cycle()) {
             request.offset += piece * PIECE;
         }
-        let [_, score] = hybrid(&requests);
+        let [_, score] = hybrid(&requests, SETUP);
         assert!(score.slow_read_ratio < 0.34 && score.bytes_moved < 300 * CHUNK_BYTES, "{score:?}");
     }
 }
@@ -79,7 +85,7 @@ fn a_miss_learns_to_read_the_neighbours_that_follow_it() {
 #[test]
 fn pieces_are_loaded_in_the_order_of_earlier_misses() {
     let setup = Setup { fast_share: 0.01, ..SETUP };
-    let [with, without] = replay_hybrid(&reads(passes(), 4_096, 30_000), setup, &|_| ());
+    let [with, without] = hybrid(&reads(passes(), 4_096, 30_000), setup);
     assert!(3 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
 }
 
@@ -90,8 +96,8 @@ fn streams_and_written_data_keep_the_benefit_of_chunks() {
     let mut rewritten = reads((0..200).chain((0..2_000).map(|n| n / 2 % 5)), 4_096, 30_000);
     rewritten.iter_mut().step_by(2).for_each(|request| request.is_read = false);
     for requests in [stream, rewritten] {
-        let [chunks] = scores(&requests, ["tidewater"]);
-        let [both, _] = hybrid(&requests);
+        let [chunks] = scores(&requests, ["chunks-only"]);
+        let [both, _] = hybrid(&requests, SETUP);
         assert!(both.mean_wait <= chunks.mean_wait, "{both:?} {chunks:?}");
     }
 }
@@ -125,6 +131,84 @@ fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
     assert!(hits.count() > 600);
 }
 
+#[test]
+fn a_new_rule_drops_the_pieces_that_would_evade_it() {
+    let mut model = model();
+    read(&mut model, 0);
+    model.rule(1, Rule { pin: Some(2), ..Rule::default() });
+    assert_eq!(model.policy.take_dropped().len(), 1);
+    assert_eq!(model.policy.reserved(0), 0);
+}
+
+#[test]
+fn flash_that_can_hold_all_slow_chunks_gets_no_pieces() {
+    assert_eq!(read(&mut model_with(2_000, 2_000), 0), Source::Chunk);
+}
+
+#[test]
+fn chunks_use_the_flash_that_the_memory_for_pieces_cannot_cover() {
+    let mut model = model_with(300, 2);
+    for chunk in passes() {
+        read(&mut model, chunk * CHUNK_BYTES);
+    }
+    assert!(model.count(1, 0..200, 0) > 150, "{}", model.count(1, 0..200, 0));
+}
+
+#[test]
+fn a_chunk_is_promoted_once_all_its_pieces_are_in_use() {
+    let mut model = model();
+    for _ in 0..5 {
+        for piece in (0..16).rev() {
+            read(&mut model, piece * PIECE);
+            read(&mut model, 5 * CHUNK_BYTES + piece / 2 * PIECE);
+        }
+        model.wait(2);
+    }
+    assert_eq!([0, 5].map(|chunk| model.chunks.tier(id(1, chunk))), [Some(0), Some(2)]);
+}
+
+#[test]
+fn a_secondary_warms_all_its_flash_with_chunks() {
+    let mut primary = model();
+    for _ in 0..6 {
+        for chunk in 0..30 {
+            read(&mut primary, chunk * 7 % 30 * 3 * CHUNK_BYTES);
+        }
+        primary.wait(1);
+    }
+    assert_eq!(primary.count(1, 0..1_000, 0), 0);
+    let heat = primary.policy.export_with_pieces((1, 0), primary.now).unwrap();
+    for has_pieces in [true, false] {
+        let mut secondary = model();
+        if !has_pieces {
+            secondary.policy.disable_pieces();
+        }
+        secondary.chunks.secondary = Some(1);
+        secondary.policy.import((1, 0), &heat, secondary.now, &secondary.chunks);
+        secondary.wait(5);
+        assert_eq!(secondary.count(1, 0..1_000, 0), 30);
+        assert_eq!(secondary.policy.has_history((1, 0)), has_pieces);
+    }
+}
+
+#[test]
+fn new_chunks_do_not_displace_pieces_while_they_can_be_demoted() {
+    let mut model = model();
+    for chunk in 0..16 {
+        model.put(id(2, chunk), 0);
+    }
+    model.wait(1);
+    for chunk in 0..64 {
+        read(&mut model, chunk * 27 % 64 * CHUNK_BYTES);
+    }
+    for chunk in 16..32 {
+        model.put(id(2, chunk), 0);
+    }
+    model.step(STEP);
+    assert!(model.policy.take_dropped().is_empty());
+    assert!(model.used[0] <= 28, "{:?}", model.used);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
@@ -148,6 +232,6 @@ proptest! {
         }
         let mut requests = requests.repeat(4);
         (0..).zip(&mut requests).for_each(|(number, request)| request.time_us = number * gap_us);
-        replay_hybrid(&requests, Setup { fast_share, ..SETUP }, &|_| ());
+        hybrid(&requests, Setup { fast_share, ..SETUP });
     }
 }

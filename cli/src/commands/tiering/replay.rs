@@ -5,7 +5,7 @@ use std::io::Read;
 use serde::Serialize;
 use tidewater_base::block_trace::{self, TraceError};
 use tidewater_chunkserver::tiering::replay::{
-    Score, Setup, replay_hybrid, replay_pieces, replay_with_progress,
+    Score, Setup, replay_parts, replay_pieces, replay_with_progress,
 };
 use tidewater_proto::units::counted;
 
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Block traces: leave out the writes
     #[arg(long)]
     reads_only: bool,
-    /// Block traces: also score policies that keep pieces of chunks on flash, which servers do not implement
+    /// Block traces: also score the policy without its pieces, without prediction, and a cache of pieces alone
     #[arg(long)]
     pieces: bool,
 }
@@ -58,13 +58,13 @@ pub(crate) fn run(
         bytes_per_second: args.move_rate.0,
     };
     let progress = Progress::start("replaying");
-    // The policies with pieces take about half of the time.
+    // The additional policies take about half of the time.
     let share = if args.pieces { 0.5 } else { 1.0 };
     let mut outcome = replay_with_progress(&requests, setup, &|done| progress.set(share * done));
     if args.pieces {
         outcome.scores.push(replay_pieces(&requests, setup, outcome.fast_bytes));
         let report = |done: f64| progress.set(share + (1.0 - share) * done);
-        outcome.scores.extend(replay_hybrid(&requests, setup, &report));
+        outcome.scores.extend(replay_parts(&requests, setup, &report));
     }
     drop(progress);
     let rounded = |ratio: f64| (ratio * 1e4).round() / 1e4;
@@ -100,7 +100,7 @@ pub(crate) fn run(
         ))?;
         if args.pieces {
             line(
-                "Servers run the policy tidewater. The pieces and hybrid policies exist only in the replay.\n",
+                "Servers run the policy tidewater. The last three policies exist only in the replay.\n",
             )?;
         }
     }

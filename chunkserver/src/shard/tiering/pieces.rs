@@ -1,0 +1,88 @@
+//! Keeps the store's pieces in step with the policy, and loads pieces in the idle time of slow devices.
+
+use std::time::Duration;
+
+use super::{Context, segment_id, space};
+use crate::{
+    store::{PieceEvent, piece_slots_for},
+    tiering::{Access, Policy, Source},
+};
+
+/// Enables pieces while the server has a slow device that is neither drained nor failed. They may fill the fastest
+/// tier, as far as the shard's memory allows.
+pub(super) fn enable(policy: &mut Policy, cx: &Context<'_>) {
+    let store = &cx.contents.store;
+    let devices = store.devices();
+    if !devices
+        .iter()
+        .any(|device| store.is_slow(device) && !device.is_draining() && !device.has_failed())
+    {
+        return policy.disable_pieces();
+    }
+    if policy.has_pieces() {
+        return;
+    }
+    let fastest = devices.iter().filter(|device| device.tier() == devices[0].tier());
+    let slots: u64 = fastest.map(|device| u64::from(device.room().1)).sum();
+    policy.set_timing(space::timing(devices));
+    policy.enable_pieces(slots.min(piece_slots_for(store.config.cache_bytes)));
+}
+
+/// Records a request, and lets its read fill the pieces that the policy chooses.
+pub(super) fn access(policy: &mut Policy, cx: &mut Context<'_>, now: Duration, access: &Access) {
+    let mut fills = Vec::new();
+    policy.access_routed(now, access, cx, |_, source| {
+        if let Source::Fill(run) = source {
+            fills.push(run);
+        }
+    });
+    for run in &fills {
+        cx.reads.pieces.want(run);
+    }
+    reconcile(policy, cx);
+}
+
+/// Exchanges the changes of both sides. It must follow each fill or load, which may have evicted its own pieces.
+pub(super) fn reconcile(policy: &mut Policy, cx: &mut Context<'_>) {
+    for event in cx.reads.pieces.take_events() {
+        match event {
+            PieceEvent::Ready(id) => policy.loaded(id),
+            PieceEvent::Lost(id) => policy.lost(id),
+        }
+    }
+    for id in policy.take_dropped() {
+        cx.reads.pieces.remove(id);
+    }
+}
+
+/// Returns the slots that pieces have no room for.
+pub(super) fn shrink(policy: &mut Policy, cx: &mut Context<'_>) {
+    reconcile(policy, cx);
+    cx.reads.pieces.limit(policy.piece_room());
+    reconcile(policy, cx);
+}
+
+/// Starts the next load if its device is idle. A miss then waits for one load at most.
+pub(super) fn start_load(policy: &mut Policy, cx: &mut Context<'_>) {
+    let Some(chunk) = policy.next_loaded_chunk() else { return };
+    let contents = cx.contents;
+    let replica_of = |segment| cx.replicas.by_segment.get(&segment_id(segment)).copied();
+    let device_of = |replica, chunk: u16| contents.device_for(replica, chunk.into());
+    let time = cx.local.now();
+    if let Some(device) = replica_of(chunk.segment).map(|replica| device_of(replica, chunk.chunk)) {
+        let is_idle = device.is_idle() && !cx.reads.pieces.is_filling();
+        if !is_idle || !cx.pace.allowance.may_use_idle_time(&device.budget(), time) {
+            return;
+        }
+    }
+    let Some(run) = policy.next_load(cx.uptime()) else { return };
+    let chunk = run.first().chunk();
+    cx.reads.pieces.want(&run);
+    reconcile(policy, cx);
+    if let Some(replica) = cx.replicas.by_segment.get(&segment_id(chunk.segment)).copied() {
+        let bytes = run.extent().1;
+        let device = device_of(replica, chunk.chunk);
+        cx.pace.allowance.charge_idle_move(&mut device.budget(), time, bytes);
+        cx.reads.load_pieces(contents, replica, chunk.chunk.into());
+    }
+}
