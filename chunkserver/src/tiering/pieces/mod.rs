@@ -59,6 +59,8 @@ pub(super) struct Reader<'a> {
     pub(super) bytes: u64,
     /// Whether the slowest tier would serve the read without pieces.
     pub(super) is_slow: bool,
+    /// Whether the read continues a stream.
+    pub(super) is_sequential: bool,
     pub(super) predicts: bool,
     /// Whether a chunk is on the slowest tier, and not about to leave it.
     pub(super) is_loadable: &'a dyn Fn(ChunkId) -> bool,
@@ -188,6 +190,12 @@ impl Pieces {
         self.neighbours.read(run);
         self.wait = Some(0.0);
         if self.is_active() && !reader.is_slow {
+            return Source::Chunk;
+        }
+        // A scan of whole chunks would replace every piece, and has no next read that a fill could serve.
+        let is_scan = reader.is_sequential && run.pieces.len() == CHUNK_PIECES as usize;
+        if is_scan && self.cache.missing(run).is_some() {
+            self.wait = Some(1.0);
             return Source::Chunk;
         }
         let source = self.choose_source(run, reader);

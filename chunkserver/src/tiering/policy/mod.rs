@@ -307,7 +307,7 @@ impl Policy {
             let (heat, Some(tier)) = (*heat, heat.tier()) else { continue };
             let mut source = Source::Chunk;
             if is_tiered && access.is_read {
-                source = self.read(time, access, id, heat, placement);
+                source = self.read(time, access, id, heat, seen.is_sequential, placement);
             } else if is_tiered {
                 self.write_pieces(access, id);
                 // Writes are acknowledged from the journal, so no request waits for this promotion.
@@ -346,11 +346,12 @@ impl Policy {
         access: &Access,
         id: ChunkId,
         heat: Heat,
+        is_sequential: bool,
         placement: &dyn Placement,
     ) -> Source {
         let now = ticks(time);
         let is_slow = heat.tier() == Some(self.tiers.slowest()) && !placement.is_buffered(id);
-        let source = self.read_pieces(time, access, id, is_slow);
+        let source = self.read_pieces(time, access, id, is_slow, is_sequential);
         match &source {
             Source::Chunk => self.time_read(time, access.part(id.chunk), id, is_slow),
             Source::Fill(run) => self.time_read(time, run.extent(), id, is_slow),

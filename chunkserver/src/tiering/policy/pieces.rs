@@ -108,6 +108,7 @@ impl Policy {
         access: &Access,
         id: ChunkId,
         is_slow: bool,
+        is_sequential: bool,
     ) -> Source {
         let uses_pieces = self.uses_pieces(id);
         let Some(pieces) = self.pieces.as_mut().filter(|_| uses_pieces) else {
@@ -118,6 +119,7 @@ impl Policy {
             delay: self.delay,
             bytes: access.part(id.chunk).1,
             is_slow,
+            is_sequential,
             predicts: self.volumes.get(&id.segment.0).is_some_and(|own| !own.rule.no_prediction),
             is_loadable: &|id| stays_on(&self.table, self.tiers.slowest(), id),
         };

@@ -132,6 +132,17 @@ fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
 }
 
 #[test]
+fn a_scan_that_outruns_its_read_ahead_does_not_replace_the_pieces() {
+    let mut model = model();
+    read(&mut model, 900 * CHUNK_BYTES);
+    for offset in (0..200).map(|chunk| chunk * CHUNK_BYTES) {
+        let scan = Access { segment: (1, 0), offset, bytes: CHUNK_BYTES, is_read: true };
+        model.policy.access(model.now, &scan, &model.chunks);
+    }
+    assert_eq!(read(&mut model, 900 * CHUNK_BYTES), Source::Pieces);
+}
+
+#[test]
 fn a_new_rule_drops_the_pieces_that_would_evade_it() {
     let mut model = model();
     read(&mut model, 0);
