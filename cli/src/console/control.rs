@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::{
     Router,
-    extract::{Path, State},
+    extract::{Path, Query, State},
     http::{HeaderMap, StatusCode},
     middleware,
     response::Response,
@@ -15,7 +15,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    actions::{self, CommandLine, Runs, Values},
+    actions::{self, CommandLine, Runs, Values, targets},
     api::{Api, Refusal, respond},
     logins::Logins,
     origin,
@@ -38,6 +38,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/api/login/check", post(check_login))
         .route("/api/login/end", post(log_out))
         .route("/api/preview/{action}", post(preview))
+        .route("/api/identify/{action}", post(identify))
         .route("/api/start/{action}", post(start))
         .route("/api/await/{run}", post(await_run))
         .route_layer(middleware::from_fn(origin::guard))
@@ -77,18 +78,34 @@ async fn preview(Path(action): Path<String>, body: Bytes) -> Reply {
     Ok(success(&json!({ "command": line })))
 }
 
-async fn start(
+async fn identify(
     State(control): Shared,
     Path(action): Path<String>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
+    control.logins.of(&headers)?;
+    let action = actions::named(&action)?;
+    let values: Values = parse(&body)?;
+    Ok(success(&json!(targets::identify(control.api.cluster(), action, &values).await?)))
+}
+
+/// The query has the ids that [`identify`] returned when the form was opened.
+async fn start(
+    State(control): Shared,
+    Path(action): Path<String>,
+    Query(expected): Query<Values>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Reply {
     let login = control.logins.of(&headers)?;
     let values: Values = parse(&body)?;
-    let line = CommandLine::checked(actions::named(&action)?, &values)?;
+    let action = actions::named(&action)?;
+    let line = CommandLine::checked(action, &values)?;
     if let Some(address) = &line.repository {
         control.api.repositories.check(control.api.cluster(), address).await?;
     }
+    targets::check(control.api.cluster(), action, &values, &expected).await?;
     let run = control.runs.start(&login, &line).await?;
     Ok(success(&json!({ "run": run, "command": line.to_string() })))
 }

@@ -43,6 +43,10 @@ impl CommandLine {
             if field.required && value.is_empty() {
                 return invalid(format!("field {:?} needs a value", field.label));
             }
+            // The command would take the first part of the name for part of the volume's.
+            if field.kind == Kind::Snapshot && value.contains('@') {
+                return invalid("the name of a snapshot cannot contain \"@\"".to_owned());
+            }
             if field.kind == Kind::Switch && !matches!(value, "" | "on") {
                 return invalid(format!("field {:?} must be \"on\" or empty", field.label));
             }

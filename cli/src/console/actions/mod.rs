@@ -3,6 +3,7 @@
 mod line;
 mod runs;
 mod table;
+pub(super) mod targets;
 
 use std::collections::BTreeMap;
 

@@ -182,6 +182,10 @@ fn policies() -> Vec<Action> {
     let policy = || operand("policy", "Policy");
     let dry_run = Field::new(Kind::Switch, "dry-run", "Dry run")
         .hint("Only shows the copies that would be deleted");
+    // A form omits an optional field that is unchanged, and so keeps another admin's change of it.
+    let changed_fields = policy_fields()
+        .into_iter()
+        .map(|field| Field { required: field.kind == Kind::Operand, ..field });
     vec![
         action(
             "policy create",
@@ -193,7 +197,7 @@ fn policies() -> Vec<Action> {
             "policy set",
             "Change policy",
             "Snapshots and backups that the new rules do not keep are deleted.",
-            policy_fields().into_iter().chain([dry_run, confirmation("confirm")]),
+            changed_fields.chain([dry_run, confirmation("confirm")]),
         ),
         action(
             "policy add",

@@ -105,6 +105,7 @@ fn an_admin_acts_over_https_by_keyboard_and_at_a_phones_width() {
     create_a_volume(&page);
     recover_data(&page, &shell);
     use_the_trash(&page);
+    refuse_a_name_that_has_passed_on(&page, &shell);
     operate_hosts(&page, &shell);
     act_from_another_port(&page);
     assert_eq!(actors(&shell, "console-action"), ["admin:bob"; 15]);
@@ -187,6 +188,20 @@ fn recover_data(page: &Page, shell: &Shell) {
             &format!("tidewater volume export {volume} {volume}.raw && cmp data {volume}.raw"),
         );
     }
+}
+
+fn refuse_a_name_that_has_passed_on(page: &Page, shell: &Shell) {
+    run(shell, "tidewater volume create swapped --size 3MiB");
+    page.visit("volumes/swapped", &["of 3 MiB"]);
+    page.open("volume-delete", "swapped");
+    run(
+        shell,
+        "tidewater volume rename swapped former && tidewater volume create swapped --size 3MiB",
+    );
+    page.fill("yes", &format!("swapped{ENTER}"));
+    page.browser.await_text("dialog [role=alert]", &["no longer names the volume"]);
+    page.browser.press(ESCAPE);
+    run(shell, "tidewater volume show swapped");
 }
 
 fn use_the_trash(page: &Page) {

@@ -217,6 +217,8 @@ fn without_tls_actions_still_need_a_login_the_own_site_and_known_fields() {
             400,
         ),
         ("start/volume-delete", json!({ "volume": "v" }), 400),
+        ("start/volume-delete?volume=99", json!({ "volume": "v", "yes": "v" }), 409),
+        ("start/snapshot-create", json!({ "volume": "v", "snapshot": "x@y" }), 400),
         ("start/volume-delete", json!({ "volume": "v", "yes": "w" }), 400),
         ("start/volume-delete", json!({ "volume": "v", "dry-run": "on" }), 400),
         ("start/backup-restore", json!({ "backup": "v", "name": "w", "repo": "unlisted" }), 400),

@@ -1,6 +1,6 @@
 // The form of any action: it shows the command, runs it and reports the result.
 
-import { Disconnected, post } from "../api.js";
+import { Disconnected, post, queryString } from "../api.js";
 import { commandText } from "../command.js";
 import { element } from "../dom.js";
 import { address } from "../route.js";
@@ -14,11 +14,11 @@ const PREVIEW_DELAY_MS = 100;
 const HELP_HINT = "For more information, try '--help'.";
 const UNKNOWN = "The action may still take effect; see Jobs and Events before you repeat it.";
 
-/** @type {(action: Action, values: Values, report: (text: string) => void) => Promise<Outcome>} */
-async function execute({ id }, values, report) {
+/** @type {(action: Action, values: Values, ids: Values, report: (text: string) => void) => Promise<Outcome>} */
+async function execute({ id }, values, ids, report) {
   let command = "";
   try {
-    const started = await post(`start/${id}`, values);
+    const started = await post(`start/${id}?${queryString(ids)}`, values);
     command = started.command;
     for (;;) {
       const progress = await post(`await/${started.run}`);
@@ -35,6 +35,8 @@ async function execute({ id }, values, report) {
 class ActionForm {
   #action;
   #preset;
+  /** The objects that the form was opened for, whose names may pass to others. @type {Promise<Values>} */
+  #ids;
   #command = commandText("");
   #result = element("pre", { role: "alert" });
   #close = closeButton("Close");
@@ -47,6 +49,8 @@ class ActionForm {
   constructor(action, preset) {
     this.#action = action;
     this.#preset = preset;
+    // A form that opens during an outage can rely only on the names.
+    this.#ids = post(`identify/${action.id}`, preset.fixed).catch(() => ({}));
     const style = `button primary ${destroys(action) ? "danger" : ""}`;
     this.#submit = element("button", { type: "submit", class: style }, action.title);
     const content = [
@@ -75,6 +79,7 @@ class ActionForm {
     this.#submit.textContent = values["dry-run"] ? "Start dry run" : this.#action.title;
     clearTimeout(this.#previewTimer);
     const timer = setTimeout(async () => {
+      await this.#ids;
       const { command } = await post(`preview/${this.#action.id}`, values).catch(() => ({ command: "" }));
       // An answer for earlier values may arrive late.
       if (timer === this.#previewTimer) this.#command.firstElementChild?.replaceChildren(command);
@@ -102,7 +107,7 @@ class ActionForm {
     const progress = (/** @type {string} */ text) => this.#report("muted", `Running…\n${text}`);
     this.#setRunning(true);
     progress("");
-    const { succeeded, command, stdout, stderr } = await execute(this.#action, values, progress);
+    const { succeeded, command, stdout, stderr } = await execute(this.#action, values, await this.#ids, progress);
     this.#setRunning(false);
     refresh();
 
