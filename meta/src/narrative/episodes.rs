@@ -109,7 +109,12 @@ impl<'a> Episodes<'a> {
             let episode = &self.all[index];
             // One repair can add several replicas to a segment. Any other repetition is a new occurrence.
             let may_repeat = parsed.burst.is_some() || kind == EventKind::LearnerAdded.name();
+            // Separate snapshots with one name must not read as a consistent group.
+            let is_separate = kind == EventKind::SnapshotChanged.name()
+                && episode.active_ms != *time_ms
+                && !subject.contains("@auto-");
             episode.is_open_at(*time_ms)
+                && !is_separate
                 && (may_repeat || !episode.subjects.contains(subject.as_str()))
         });
         let index = continued.unwrap_or_else(|| {

@@ -87,6 +87,18 @@ fn each_round_of_snapshots_is_one_row() {
 }
 
 #[test]
+fn snapshots_of_different_instants_share_a_row_only_if_a_schedule_took_them() {
+    let rows = |name| {
+        let created = |(volume, time_ms)| rpc::Event {
+            time_ms,
+            ..event("snapshot-changed", &format!("{volume}@{name}"), "", "created")
+        };
+        messages(&[("a", 0), ("b", 900)].map(created)).len()
+    };
+    assert_eq!([rows("manual"), rows("auto-hourly-20270103")], [2, 1]);
+}
+
+#[test]
 fn different_users_and_forced_segments_are_not_combined() {
     let by = |actor: &str| rpc::Event { actor: actor.into(), ..event("detached", actor, "", "") };
     let forced = |id| event("set-forced", id, "", "e1 primary s1 of s1");
