@@ -313,7 +313,8 @@ impl Mount {
             "" if !has_ended => Err(Error::StillAttached),
             "" => {
                 self.entry.remove();
-                Err(Error::ServerDied)
+                // A backup has neither writes to lose nor an attachment to release.
+                if self.record.is_backup { Ok(()) } else { Err(Error::ServerDied) }
             }
             text => Err(Error::NotClosed(text.to_owned())),
         }

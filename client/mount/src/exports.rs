@@ -227,8 +227,14 @@ pub(crate) async fn replay(
         Exports::serve(vec![(disk.writing_to_overlay(), usage.clone())], options).await?;
     let replayed =
         Task::Replay(writable.targets[0].clone()).run(options.helper, writable.take_root()).await;
-    replayed
-        .map_err(|error| Error::Replay { overlay: path.to_path_buf(), source: error.into() })?;
+    replayed.map_err(|error| {
+        if usage.kind.is_some() {
+            return Error::Replay { overlay: path.to_path_buf(), source: error.into() };
+        }
+        // Without a known superblock, nothing suggests that there was a journal.
+        let reason = format!("no file system was recognised: {}", error.with_causes());
+        Error::with_hint(reason, "choose another --partition, or attach the volume as a raw device")
+    })?;
     writable.unused().await;
     // The next device may get the same index.
     writable.devices.iter_mut().for_each(nbd::Device::dismiss_guard);

@@ -569,6 +569,11 @@ async fn close(entry: &Entry, disk: &Disk) -> Result<()> {
     match lost {
         // A handover loses nothing, unless a write followed it.
         Some(reason) if reason == HANDED_OVER => return written,
+        Some(reason) if volume.is_some_and(|volume| volume.info().read_only) => {
+            let text =
+                format!("reads had been failing, because {reason}, or its snapshot was deleted");
+            return Err(Error::Helper(text));
+        }
         Some(reason) => return Err(Error::Lost(reason)),
         None => {}
     }
