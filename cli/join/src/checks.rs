@@ -145,7 +145,7 @@ fn new_disks(machine: &Machine, args: &MachineArgs) -> Result<Vec<PathBuf>, Fail
             "the chunkserver has already started with other disks",
         )
         .hint(format!(
-            "omit --disk; to change the disks, edit {} as in docs/guides/maintenance.md",
+            "omit --disk; to change the disks, edit {} as in docs/guides/disks.md",
             file.display()
         )));
     }

@@ -141,6 +141,8 @@ pub(crate) enum Verb {
         name: String,
         /// New name
         to: String,
+        #[command(flatten)]
+        confirmation: ConfirmArgs,
     },
     /// Move a volume to the trash
     Delete {
@@ -263,8 +265,15 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Device(verb) => super::device::run(context, verb).await,
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
         Verb::Resize { name, size } => resize(context, name, size).await,
-        Verb::Rename { name, to } => {
+        Verb::Rename { name, to, confirmation } => {
             let policies = super::policy::covering(&context.cluster, &name).await;
+            let resumed = super::policy::resumed_by_rename(&context.cluster, &name, &to).await?;
+            if let Some(policy) = resumed.difference(&policies).next() {
+                let question = format!(
+                    "Policy {policy} will cover the volume again, and expire its older copies by the current rules. Rename {name}?"
+                );
+                confirmation.confirm(&question, &name)?;
+            }
             let request = rpc::RenameVolumeRequest { name, to };
             let renamed = context.cluster.rename_volume(request).await?;
             for policy in

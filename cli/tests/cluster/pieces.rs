@@ -18,7 +18,8 @@ const MIB: usize = 1 << 20;
 const CHUNKS: usize = 64;
 /// Larger than the reads that the block cache keeps.
 const READ_BYTES: usize = 32 << 10;
-const SERVERS: [Daemon; 3] = [Daemon::Chunkserver(0), Daemon::Chunkserver(1), Daemon::Chunkserver(2)];
+const SERVERS: [Daemon; 3] =
+    [Daemon::Chunkserver(0), Daemon::Chunkserver(1), Daemon::Chunkserver(2)];
 
 /// Reads and checks the start of each chunk, in an order that is no stream.
 fn read_scattered(nbd: &mut NbdClient, data: &[u8]) {
@@ -35,7 +36,8 @@ fn total(scene: &Scene, name: &str) -> f64 {
 
 /// Reads until the flash has served more reads in a row than it could from whole chunks.
 fn warm(scene: &Scene, data: &[u8]) {
-    let accesses = |tier| total(scene, &format!("tidewater_tier_accesses_total{{tier=\"{tier}\"}}"));
+    let accesses =
+        |tier| total(scene, &format!("tidewater_tier_accesses_total{{tier=\"{tier}\"}}"));
     let mut nbd = scene.nbd();
     let mut last_miss = (accesses("hdd"), accesses("nvme"));
     let warmed = tidewater_cli::harness::wait_until("the flash to serve all reads", LIMIT, || {

@@ -490,6 +490,13 @@ findings! {
         source: LeaderTask,
         remedy: "Look for an outage or a clock step at that time. The warning ends by itself.",
     }
+    /// A policy names a volume that does not exist, so the intended one may be unprotected.
+    PolicyVolumeMissing = "POLICY_VOLUME_MISSING" {
+        severity: Warning,
+        subject: Cluster,
+        source: LeaderTask,
+        remedy: "Create the volume, or correct the name with `tidewater policy add` and `tidewater policy remove`.",
+    }
     /// A program is serving, but no standby could take over.
     ProgramNoStandby = "PROGRAM_NO_STANDBY" {
         severity: Warning,

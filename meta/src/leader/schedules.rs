@@ -19,7 +19,7 @@ use crate::{
         findings::{Readers, lapses},
         plan,
     },
-    state::apply::snapshot::check_begin,
+    state::apply::snapshot::{GROUP_MAX, check_begin},
 };
 
 const TICK: Duration = Duration::from_millis(250);
@@ -61,6 +61,7 @@ impl Queue {
         let lapses = lapses(state, consensus.wall_ms());
         warnings.set(Finding::PolicyMissed, lapses.snapshots);
         warnings.set(Finding::PolicyBackupOverdue, lapses.backups);
+        warnings.set(Finding::PolicyVolumeMissing, lapses.missing_volumes);
         warnings
             .set(Finding::SnapshotRetentionBlocked, self.readers.overdue(state, &plan.read, now));
 
@@ -134,6 +135,14 @@ async fn run_one(consensus: &Consensus, snapshotter: &Snapshotter, run: Run) -> 
     }
     if let Some(begin) = begin {
         let what = format!("{label} cannot create the scheduled snapshot");
+        if let Some(newest) = begin.volumes.last().filter(|_| begin.volumes.len() > GROUP_MAX) {
+            let message = format!(
+                "{what}: the group has grown to {} volumes, but at most {GROUP_MAX} can be cut at one instant; \
+                 take some out of it, such as {newest:?}",
+                begin.volumes.len()
+            );
+            return Err(failed(message, REFUSAL_BACKOFF));
+        }
         let checked = check_begin(&consensus.view().state, &begin);
         checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;
         let created = create(consensus, snapshotter, begin).await;

@@ -157,6 +157,31 @@ pub(super) async fn covering(cluster: &Cluster, volume: &str) -> BTreeSet<String
     reply.unwrap_or_default().policies.into_iter().map(|policy| policy.name).collect()
 }
 
+/// The policies that have left snapshots of a volume, and would select it under the name `to`.
+pub(super) async fn resumed_by_rename(
+    cluster: &Cluster,
+    volume: &str,
+    to: &str,
+) -> Result<BTreeSet<String>, Failure> {
+    // The rename itself reports an unknown volume.
+    let listed = cluster.list_snapshots(rpc::ListSnapshotsRequest { volume: volume.to_owned() });
+    let snapshots = listed.await.unwrap_or_default().snapshots;
+    if snapshots.iter().all(|snapshot| snapshot.policy_id == 0) {
+        return Ok(BTreeSet::new());
+    }
+    let is_resumed = |policy: &rpc::ProtectionPolicy| {
+        let selects = |settings: &rpc::PolicySettings| {
+            let mut prefixes = settings.prefixes.iter().chain(&settings.groups);
+            settings.volumes.iter().any(|name| name == to)
+                || prefixes.any(|prefix| to.starts_with(prefix))
+        };
+        policy.settings.as_ref().is_some_and(selects)
+            && snapshots.iter().any(|snapshot| snapshot.policy_id == policy.id)
+    };
+    let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
+    Ok(policies.into_iter().filter(is_resumed).map(|policy| policy.name).collect())
+}
+
 fn warn_of_missing_volumes(policy: &rpc::ProtectionPolicy) {
     for name in &policy.missing_volumes {
         eprintln!("warning: volume {name:?} does not exist; the policy covers it once it does");
@@ -254,6 +279,7 @@ async fn purge(context: &Context, name: &str, review: &Review) -> Result<(), Fai
                 Ok(_) | Err(_) => {}
             }
         }
+        eprintln!("note: the listed snapshots have been deleted");
     }
     context.output.list(&views)
 }

@@ -156,8 +156,9 @@ impl Options {
                 return Err(Failure::new(Code::Usage, message)
                     .hint("use a directory or s3://BUCKET/PREFIX"));
             }
+            let location = tidewater_backup::Location::new(repo, self.s3_endpoint.as_deref());
             settings.repository =
-                tidewater_backup::Location::new(repo, self.s3_endpoint.as_deref()).address()?;
+                crate::commands::backup::policy::without_parent_steps(&location.address()?);
         }
         let counts = [
             self.keep_last,

@@ -21,7 +21,7 @@ use crate::{
     commands::{
         backup::{
             create::{self, Mode},
-            policy::repository_of,
+            policy::{repository_of, without_parent_steps},
             tracking,
         },
         sources::Sources,
@@ -95,7 +95,7 @@ pub(super) async fn served(schedule: &Schedule) -> Result<Vec<rpc::ProtectionPol
     if !schedule.args.policies {
         return Ok(Vec::new());
     }
-    let address = schedule.args.location.address()?;
+    let address = without_parent_steps(&schedule.args.location.address()?);
     let mut policies =
         match schedule.cluster.list_policies(rpc::ListPoliciesRequest::default()).await {
             Err(error) if error.code == MetaCode::Unsupported => Vec::new(),

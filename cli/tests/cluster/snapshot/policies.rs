@@ -48,6 +48,9 @@ fn the_commands_of_the_policy_guide_run() {
     assert!(!ready(&ok(cluster, "snapshot list prod/web"), "standard").is_empty());
     let renamed = run(cluster, "volume rename prod/web web").expect_code(0);
     assert!(renamed.stderr.contains("no longer covers"), "{}", renamed.stderr);
+    refused(cluster, "volume rename web prod/web", 1, "will cover the volume again");
+    ok(cluster, "volume rename web prod/web --confirm web");
+    ok(cluster, "volume rename prod/web web");
 
     pinned(cluster, "policy create", "many");
     thread::scope(|scope| {

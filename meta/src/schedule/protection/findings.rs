@@ -27,12 +27,14 @@ type Problem = (String, String);
 pub(crate) struct Lapses {
     pub(crate) snapshots: Vec<Problem>,
     pub(crate) backups: Vec<Problem>,
+    pub(crate) missing_volumes: Vec<Problem>,
 }
 
 pub(crate) fn lapses(state: &State, wall_ms: u64) -> Lapses {
     let mut lapses = Lapses::default();
     for policy in state.policies.protection.rows.values() {
         let timetable = Timetable::of(&policy.settings);
+        lapses.missing_volumes.extend(missing_volumes(state, policy));
         for volume in state.covered(policy) {
             let problem = |text| {
                 (state.volume_name(volume).to_owned(), format!("policy {:?} {text}", policy.name))
@@ -51,6 +53,17 @@ pub(crate) fn lapses(state: &State, wall_ms: u64) -> Lapses {
         }
     }
     lapses
+}
+
+fn missing_volumes(state: &State, policy: &PolicyRow) -> Option<Problem> {
+    let mut missing =
+        policy.settings.volumes.iter().filter(|name| state.volume_named(name).is_none());
+    let first = missing.next()?;
+    let message = match missing.count() {
+        0 => format!("the policy names volume {first:?}, which does not exist"),
+        more => format!("the policy names volume {first:?} and {more} more that do not exist"),
+    };
+    Some((format!("policy {}", policy.name), message))
 }
 
 fn gap(

@@ -307,3 +307,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_named_volume_that_does_not_exist_is_reported() {
+    let mut site = Site::new(&["db"]);
+    let volumes = vec!["db".into(), "mail".into()];
+    site.set("p", PolicySettings { volumes, ..hourly("other", 1) });
+    let missing = |site: &Site| lapses(&site.world.state, site.now_ms).missing_volumes;
+    let [(subject, message)] = &missing(&site)[..] else { panic!("expected one problem") };
+    assert_eq!(subject, "policy p");
+    assert!(message.contains("\"mail\""), "{message}");
+    site.run(Command::CreateVolume(volume("mail", 1))).unwrap();
+    assert_eq!(missing(&site), []);
+}
