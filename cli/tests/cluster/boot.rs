@@ -107,21 +107,21 @@ fn systemd_accepts_the_units_and_orders_mounts_after_the_local_servers() {
     assert!(generated.expect("runs").success());
 
     let search = format!("SYSTEMD_UNIT_PATH={}:", directory.display());
-    let verify = |level: &str, units: &[String]| {
+    let verify = |level: &str, units: &[String], redirection: &str| {
         let script = format!(
-            "{search} SYSTEMD_LOG_LEVEL={level} systemd-analyze verify --man=no {} 2>&1",
+            "{search} SYSTEMD_LOG_LEVEL={level} systemd-analyze verify --man=no {} {redirection}",
             units.join(" ")
         );
         run("sh", &["-c", &script])
     };
     units.push("all.target".to_owned());
-    let printed = verify("warning", &units);
+    let printed = verify("warning", &units, "2>&1");
     let is_ours =
         |line: &&str| ["tidewater", "srv-db", "cycle"].iter().any(|word| line.contains(word));
     assert_eq!(printed.lines().filter(is_ours).collect::<Vec<_>>(), [""; 0]);
 
-    // At this level, the command prints the dependencies of each unit.
-    let printed = verify("debug", &units);
+    // At this level, the command prints the dependencies of each unit. Its log would cut into those lines.
+    let printed = verify("debug", &units, "");
     let is_after = |unit: &str, earlier: &str| {
         let description =
             printed.split("-> Unit ").find(|text| text.starts_with(&format!("{unit}:")));
