@@ -157,7 +157,7 @@ impl Pieces {
 
     /// Whether pieces serve a slow chunk's readers at least as well as its promotion to a tier of `capacity` slots would.
     pub(super) fn suffice_for(&self, chunk: ChunkId, capacity: u64) -> bool {
-        // Flash that the memory for pieces cannot cover must hold chunks.
+        // The index of pieces is too small for this tier, so chunks must fill the rest.
         let is_out_of_memory = self.slots_max < capacity && self.cache.is_nearly_full();
         // A whole chunk takes the same space, but needs less memory and survives a restart.
         let is_complete = || Run::of_chunk(chunk).ids().all(|id| self.cache.is_read(id));
