@@ -157,7 +157,8 @@ impl Pieces {
 
     /// Whether pieces serve a slow chunk's readers at least as well as its promotion to a tier of `capacity` slots would.
     pub(super) fn suffice_for(&self, chunk: ChunkId, capacity: u64) -> bool {
-        // The index of pieces is too small for this tier, so chunks must fill the rest.
+        // Each cached piece needs an index entry in memory. If that index fills up before the flash
+        // does, only whole chunks can use the remaining flash.
         let is_out_of_memory = self.slots_max < capacity && self.cache.is_nearly_full();
         // A whole chunk takes the same space, but needs less memory and survives a restart.
         let is_complete = || Run::of_chunk(chunk).ids().all(|id| self.cache.is_read(id));
