@@ -2,7 +2,7 @@
 
 use std::{fs::File, num::NonZeroUsize, path::PathBuf, sync::Arc, time::Duration};
 
-use tidewater_proto::{rpc, tls};
+use tidewater_proto::{ids::VolumeId, rpc, tls};
 use tokio_util::sync::CancellationToken;
 
 use crate::keys::{Access, Secret, VolumeKey};
@@ -126,6 +126,8 @@ pub(crate) struct IoOptions {
     pub(crate) threads: Option<NonZeroUsize>,
     pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,
+    /// The attached clone, if the session reads one of its ancestors.
+    pub(crate) for_clone: Option<VolumeId>,
     pub(crate) keeps_loss: bool,
 }
 
@@ -146,6 +148,7 @@ impl Open {
                 threads: None,
                 lazy_watch: false,
                 ignores_limits: false,
+                for_clone: None,
                 keeps_loss: false,
             },
             access: Access::Plain,
@@ -215,7 +218,7 @@ impl Open {
     /// The options with which `clone` opens its parent. Below feature level 2 that is a separate attachment, so
     /// each clone has its own instance, and a take-over ends only that clone's earlier attachment. So do its readers,
     /// which must not replace its writer.
-    pub(crate) fn for_parent(&self, clone: &str, snapshot: &str) -> Self {
+    pub(crate) fn for_parent(&self, clone: &str, clone_id: VolumeId, snapshot: &str) -> Self {
         let user = match (self.snapshot.as_str(), self.mode) {
             ("", Mode::Exclusive | Mode::Shared) => clone.to_owned(),
             ("", Mode::ReadOnly) => format!("a reader of {clone}"),
@@ -240,8 +243,12 @@ impl Open {
                 instance: format!("{} (for {user})", self.holder.instance),
                 ..self.holder.clone()
             },
-            // The clone's session has charged the request to the clone.
-            io: IoOptions { ignores_limits: true, ..self.io },
+            io: IoOptions {
+                // The clone's session has charged the request to the clone.
+                ignores_limits: true,
+                for_clone: self.io.for_clone.or(Some(clone_id)),
+                ..self.io
+            },
             // The clone's session decrypts what it inherits, and copies it up unchanged.
             access: Access::Ciphertext,
             resume_file: None,

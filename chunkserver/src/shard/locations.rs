@@ -77,6 +77,7 @@ impl Shard {
     ) {
         let Some(&replica) = self.replicas.by_segment.get(&segment) else { return };
         let now = self.local.now();
+        let charged = client.origin.charged_volume(segment, Kind::Read);
         for read in reads {
             let Ok(extent) = Extent::unpack(read.offset, read.bytes) else { continue };
             if extent.chunks().len() > 1 || !extent.is_stored(self.local.segment_bytes) {
@@ -87,7 +88,7 @@ impl Shard {
             self.local.counters.direct_reads.fetch_add(1, Relaxed);
             self.count_answered(client.account(), segment, Kind::Read, extent.len(), now, took);
             self.with_tiering(|t, cx| t.requested(cx, segment, &Action::Read { extent }));
-            self.with_sharing(|s, cx| s.read_directly(cx, segment.volume, replica, extent, took));
+            self.with_sharing(|s, cx| s.read_directly(cx, charged, replica, extent, took));
             self.store.reads.note_client_read(self.store.journal.last_ticket());
         }
     }

@@ -254,8 +254,8 @@ async fn serve(
     let writing = tokio::task::spawn_local(writer.run());
     let hello = tokio::time::timeout(HELLO_TIMEOUT, reader.next()).await;
     let result = match hello {
-        Ok(Ok(Some(Frame::Hello(hello)))) => {
-            let permit = access.admit(&caller, &hello).await;
+        Ok(Ok(Some(Frame::Hello(mut hello)))) => {
+            let permit = access.admit(&caller, &mut hello).await;
             let is_full = match &hello.who {
                 Some(rpc::hello::Who::Client(who)) => {
                     !CLIENTS.admits(&served.borrow(), VolumeId(who.volume), 1)

@@ -99,24 +99,24 @@ fn subtract<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, amount: usize) {
 }
 
 impl Waiting {
-    fn has_room_for(&self, request: &Request<Payload>) -> bool {
-        WAITING_BYTES.admits(&self.bytes, request.segment.volume, held_bytes(request))
+    fn has_room_for(&self, volume: VolumeId, request: &Request<Payload>) -> bool {
+        WAITING_BYTES.admits(&self.bytes, volume, held_bytes(request))
     }
 
-    fn insert(&mut self, queue: QueueId, id: RequestId, request: Request<Payload>, now: Time) {
+    fn insert(&mut self, queue: QueueId, arrival: &Arrival, request: Request<Payload>, now: Time) {
         *self.by_queue.entry(queue).or_default() += 1;
-        self.bytes.take(request.segment.volume, held_bytes(&request));
+        self.bytes.take(arrival.demand.volume, held_bytes(&request));
         if queue.direction == Direction::Write {
             self.writes.entry(request.op).or_insert((queue.device, 0)).1 += 1;
         }
-        self.requests.insert(id, (request, now));
+        self.requests.insert(arrival.id, (request, now));
     }
 
-    fn remove(&mut self, queue: QueueId, id: RequestId) -> (Request<Payload>, Time) {
+    fn remove(&mut self, queue: QueueId, grant: Grant) -> (Request<Payload>, Time) {
         let (request, since) =
-            self.requests.remove(&id).expect("only waiting requests are granted");
+            self.requests.remove(&grant.id).expect("only waiting requests are granted");
         subtract(&mut self.by_queue, queue, 1);
-        self.bytes.release(request.segment.volume, held_bytes(&request));
+        self.bytes.release(grant.demand.volume, held_bytes(&request));
         if queue.direction == Direction::Write
             && let Entry::Occupied(mut write) = self.writes.entry(request.op)
         {
@@ -246,14 +246,14 @@ impl Sharing {
                 || self.journal_queue.is_full(|| cx.local.now()))
     }
 
-    /// Takes a valid client request, or returns it if it needs no scheduling.
+    /// Takes a valid client request and charges it to `volume`, or returns it if it needs no scheduling.
     pub(super) fn submit(
         &mut self,
         cx: &mut Context<'_>,
+        volume: VolumeId,
         id: RequestId,
         request: Request<Payload>,
     ) -> Option<Request<Payload>> {
-        let volume = request.segment.volume;
         let class = classify(&request.action).filter(|_| cx.contents.store.config.fair_sharing);
         let Some((direction, extent)) = class else { return Some(request) };
         if cx.contents.devices().len() == 1 && cx.is_alone(0, volume) {
@@ -279,7 +279,7 @@ impl Sharing {
             id,
             demand: self.demand(volume, cost),
             is_blocked: self.is_blocked(cx, queue),
-            may_wait: self.waiting.has_room_for(&request),
+            may_wait: self.waiting.has_room_for(volume, &request),
         };
         match cx.schedule(device, |scheduler| scheduler.submit(direction, arrival)) {
             Verdict::Uncontended => return Some(request),
@@ -288,7 +288,7 @@ impl Sharing {
                 if share_of(&self.shares, volume).is_some_and(has_slo) {
                     self.objectives.entry(volume).or_default().delayed();
                 }
-                self.waiting.insert(queue, id, request, cx.local.now());
+                self.waiting.insert(queue, &arrival, request, cx.local.now());
                 self.start_next(cx, queue);
             }
             Verdict::Refuse => {
@@ -308,7 +308,7 @@ impl Sharing {
         let is_blocked = self.is_blocked(cx, queue);
         let next = cx.schedule(queue.device, |s| s.queue(queue.direction).next(shard, is_blocked));
         let Some(grant) = next else { return false };
-        let (request, since) = self.waiting.remove(queue, grant.id);
+        let (request, since) = self.waiting.remove(queue, grant);
         let counters = &cx.local.counters.sharing;
         counters.delayed.fetch_add(1, Relaxed);
         let waited = cx.local.now().since(since);

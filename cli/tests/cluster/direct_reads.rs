@@ -2,8 +2,9 @@
 
 use std::{fs, path::PathBuf};
 
+use futures::future::join_all;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
-use tidewater_cli::harness::{Cluster, Daemon, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, wait_until};
 use tidewater_client::{
     BlockDeviceExt as _, Kind, Open, Volume,
     keys::{Secret, SecretKind},
@@ -123,4 +124,41 @@ fn an_encrypted_clone_is_read_directly_through_overwrites_of_its_parent_and_a_ta
     write(&successor, &[3; BLOCK]);
     let error = cluster.block_on(child.read_at(0, BLOCK as u32)).expect_err("INV-FENCE");
     assert_eq!(error.kind, Kind::Fenced);
+}
+
+#[test]
+fn a_clone_with_two_ancestors_has_the_device_to_itself() {
+    // Too large to bypass the fair queue of a shared device.
+    const READ: usize = 256 << 10;
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
+    let cluster = Cluster::start(spec).unwrap();
+    run(&cluster, "volume create v0 --size 3MiB --replicas 1").expect_code(0);
+    let open = |layer: u8| {
+        let name = format!("v{layer}");
+        cluster.block_on(cluster.control().volume(&name).open(Open::exclusive())).unwrap()
+    };
+    let offset = |layer: u8| u64::from(layer) << 20;
+    for layer in 0..3 {
+        if layer > 0 {
+            run(&cluster, &format!("snapshot create v{}@s", layer - 1)).expect_code(0);
+            run(&cluster, &format!("snapshot clone v{}@s v{layer}", layer - 1)).expect_code(0);
+        }
+        let volume = open(layer);
+        cluster.block_on(volume.write_at(offset(layer), vec![layer + 1; 1 << 20])).unwrap();
+        cluster.block_on(volume.close()).unwrap();
+    }
+    cluster.destage().unwrap();
+
+    let clone = open(2);
+    let pass = || {
+        // Concurrent reads keep each layer busy on a slow machine too.
+        let reads = (0..3).cycle().take(48).map(async |layer| {
+            let data = clone.read_at(offset(layer), READ as u32).await.unwrap();
+            assert!(data == vec![layer + 1; READ], "wrong bytes in layer {layer}");
+        });
+        cluster.block_on(join_all(reads));
+        let direct = metric(&cluster, Daemon::Chunkserver(0), "tidewater_direct_reads_total");
+        if direct >= 100.0 { Ok(()) } else { Err(direct.to_string()) }
+    };
+    wait_until("large direct reads", IO_LIMIT, pass).unwrap();
 }

@@ -112,7 +112,7 @@ impl LocalVolume {
         link: &rpc::Snapshot,
     ) -> Result<Self, OpenError> {
         let name = &link.volume;
-        let options = options.for_parent(clone, &link.name);
+        let options = options.for_parent(clone, self.session.lock.volume, &link.name);
         let offload = Arc::clone(self.offload());
         let environment = if self.session.attached.covers_ancestors {
             let request =

@@ -125,6 +125,7 @@ impl<D: Dial> Router<D> {
             host,
             topology,
             block_maps: true,
+            for_clone: options.io.for_clone.map_or(0, |clone| clone.0),
         };
         let attempts = Rc::<Attempts>::default();
         let map = Map::new(Rc::clone(lock), control, boot_time, record.size_bytes, &attempts);

@@ -43,7 +43,8 @@ impl Access {
         self.names.follow(meta).await;
     }
 
-    /// Decides on a handshake.
+    /// Decides on a handshake. Clears `for_clone` if the caller may not read that clone, so that a program cannot spend
+    /// another's share of a device.
     ///
     /// # Errors
     ///
@@ -51,14 +52,14 @@ impl Access {
     pub(in crate::shard) async fn admit(
         &self,
         caller: &Caller,
-        hello: &rpc::Hello,
+        hello: &mut rpc::Hello,
     ) -> Result<Permit, &'static str> {
         let identity = match caller {
             Caller::Trusted => return Ok(Permit(None)),
             Caller::Anonymous => return Err("permission denied: a TLS certificate is required"),
             Caller::Certified(identity) => identity,
         };
-        let client = match (&hello.who, identity.role) {
+        let client = match (&mut hello.who, identity.role) {
             (_, Role::Server) | (Some(Who::Client(_)), Role::Admin) => return Ok(Permit(None)),
             (Some(Who::Client(client)), Role::Program) => client,
             _ => return Err("permission denied: the certificate's role is not allowed"),
@@ -69,12 +70,17 @@ impl Access {
         let volume = VolumeId(client.volume);
         let mut read = self.names.track(Arc::clone(identity), volume, Right::Read);
         let write = self.names.track(Arc::clone(identity), volume, Right::Write);
-        if !read.covers(volume) {
+        let clone = VolumeId(client.for_clone);
+        let may_charge = || clone.0 == 0 || self.names.allows_right(identity, clone, Right::Read);
+        if !read.covers(volume) || !may_charge() {
             // The volume may just have been created, renamed or flattened.
             self.names.refresh(NAME_WAIT).await;
-            if !read.covers(volume) {
-                return Err("permission denied: the volume is not granted");
-            }
+        }
+        if !may_charge() {
+            client.for_clone = 0;
+        }
+        if !read.covers(volume) {
+            return Err("permission denied: the volume is not granted");
         }
         Ok(Permit(Some(Grants { read, write, names: self.names.clone() })))
     }
@@ -108,5 +114,26 @@ impl Permit {
             grants.names.refresh(NAME_WAIT).await;
         }
         self.allows(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::tls::Identity;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_caller_that_may_read_a_clone_can_charge_it() {
+        for (role, expected) in [(Role::Admin, 7), (Role::Program, 0)] {
+            let caller = Caller::Certified(Arc::new(Identity::new("p", role, Vec::new())));
+            let who = |for_clone| {
+                let program = "p".to_owned();
+                Some(Who::Client(rpc::HelloClient { program, for_clone, ..Default::default() }))
+            };
+            let mut hello = rpc::Hello { who: who(7), ..Default::default() };
+            drop(Access::default().admit(&caller, &mut hello).await);
+            assert_eq!(hello.who, who(expected));
+        }
     }
 }

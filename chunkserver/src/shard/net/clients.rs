@@ -103,7 +103,7 @@ pub struct Client {
     session: (VolumeId, SessionId),
     connection: u64,
     outlet: Rc<dyn Outlet>,
-    origin: Rc<Origin>,
+    pub(in crate::shard) origin: Rc<Origin>,
     user: User,
     usage: Arc<Usage>,
     has_block_maps: bool,
@@ -134,7 +134,8 @@ impl Shard {
         self.open.sessions.entry(session).or_default().open += 1;
         let program = who.program.clone();
         let instance = who.instance.clone();
-        let origin = Rc::new(Origin { session: session.1, program, instance });
+        let for_clone = (who.for_clone != 0).then_some(VolumeId(who.for_clone));
+        let origin = Rc::new(Origin { session: session.1, program, instance, for_clone });
         Client {
             session,
             connection,
@@ -231,7 +232,10 @@ impl Shard {
             self.reply(ours, Reply::Refused(refusal));
             return;
         }
-        let Some(request) = self.with_sharing(|s, cx| s.submit(cx, ours, request)) else { return };
+        let charged = client.origin.charged_volume(request.segment, kind);
+        let Some(request) = self.with_sharing(|s, cx| s.submit(cx, charged, ours, request)) else {
+            return;
+        };
         match kind {
             Kind::Write => self.admit_write(ours, request),
             Kind::Read | Kind::Flush => self.serve(ours, request),
@@ -451,7 +455,7 @@ impl Shard {
         usage.count(kind, bytes, took);
         self.stats.telemetry.answered(origin, segment, kind, bytes, took);
         if kind != Kind::Flush {
-            self.sharing.answered(segment.volume, bytes, took);
+            self.sharing.answered(origin.charged_volume(segment, kind), bytes, took);
         }
     }
 }

@@ -60,6 +60,16 @@ pub(in crate::shard) struct Origin {
     pub(in crate::shard) session: SessionId,
     pub(in crate::shard) program: String,
     pub(in crate::shard) instance: String,
+    /// The clone whose inherited data the connection reads.
+    pub(in crate::shard) for_clone: Option<VolumeId>,
+}
+
+impl Origin {
+    /// The volume whose share of a device a request uses.
+    pub(in crate::shard) fn charged_volume(&self, segment: SegmentId, kind: Kind) -> VolumeId {
+        // All writes of a volume must share one flow, which keeps a retry behind its original.
+        self.for_clone.filter(|_| kind == Kind::Read).unwrap_or(segment.volume)
+    }
 }
 
 /// One session's requests to one segment.
@@ -235,8 +245,12 @@ mod tests {
 
     #[test]
     fn the_number_of_flows_is_bounded() {
-        let origin =
-            Rc::new(Origin { session: SessionId(1), program: "p".into(), instance: "i".into() });
+        let origin = Rc::new(Origin {
+            session: SessionId(1),
+            program: "p".into(),
+            instance: "i".into(),
+            for_clone: None,
+        });
         let mut recorder = Recorder { is_on: true, ..Recorder::default() };
         for index in (0..2 * FLOWS_MAX as u32).chain([0]) {
             let segment = SegmentId { volume: VolumeId(1), index };

@@ -17,7 +17,7 @@ use tidewater_proto::{
 
 use super::{
     net::{Net, SEGMENT, extent},
-    sharing::{contended, write},
+    sharing::{NEIGHBOUR, Session, contended, write},
 };
 use crate::shard::ShardCommand;
 
@@ -215,6 +215,26 @@ fn a_shared_device_is_granted_only_while_no_read_waits_for_its_turn() {
     assert!(reply.devices.is_empty() && reply.chunks.is_empty());
     net.run_for(Duration::from_secs(7));
     assert!(!locate(&mut net, first_chunk(LIVE)).devices[0].is_shared);
+}
+
+#[test]
+fn a_clone_does_not_contend_with_its_own_reads_of_its_parent() {
+    let direct = rpc::DirectRead { offset: 0, bytes: BLOCK_BYTES as u32, micros: 90 };
+    let report = rpc::LocateRequest { reads: vec![direct], ..Default::default() };
+    for read in [Action::Read { extent: extent(0, BLOCK_BYTES) }, Action::Locate(Box::new(report))]
+    {
+        for (clone, is_shared) in [(SEGMENT.volume.0, false), (0, true), (9, true)] {
+            let (mut net, _, _) = contended(&[LARGE]);
+            // The neighbour's first read stops counting.
+            net.run_for(Duration::from_secs(7));
+            store(&mut net, 0, BLOCK_BYTES, 1);
+            let parent = Session::connect_for(&mut net, NEIGHBOUR, clone);
+            parent.send(&mut net, 1, read.clone());
+            assert!(matches!(parent.replies(&mut net)[..], [Reply::Data(_) | Reply::Located(_)]));
+            let reply = locate(&mut net, first_chunk(LIVE));
+            assert_eq!(reply.devices[0].is_shared, is_shared, "{read:?} for clone {clone}");
+        }
+    }
 }
 
 #[test]

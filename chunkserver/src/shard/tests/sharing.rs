@@ -17,7 +17,7 @@ use crate::shard::{Client, Outlet as _, ShardCommand, SimOutlet};
 
 const LARGE: u64 = 256 << 20;
 /// A segment of another volume, whose only replica is on server 1.
-const NEIGHBOUR: SegmentId = SegmentId { volume: VolumeId(2), index: 0 };
+pub(super) const NEIGHBOUR: SegmentId = SegmentId { volume: VolumeId(2), index: 0 };
 /// More requests than a volume's credit and the window together.
 const BURST: u64 = 1_500;
 
@@ -30,10 +30,15 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn connect(net: &mut Net, segment: SegmentId) -> Self {
+        Self::connect_for(net, segment, 0)
+    }
+
+    /// Connects as the reader of an ancestor of the given clone.
+    pub(super) fn connect_for(net: &mut Net, segment: SegmentId, for_clone: u64) -> Self {
         let volume = segment.volume.0;
         let outlet = SimOutlet::default();
         let session = segment.index.into();
-        let hello = rpc::HelloClient { volume, session, ..rpc::HelloClient::default() };
+        let hello = rpc::HelloClient { volume, session, for_clone, ..rpc::HelloClient::default() };
         let client = net.shard(1).client_connected(&hello, Rc::new(outlet.clone()));
         Self { segment, client, outlet }
     }
@@ -102,6 +107,15 @@ fn a_volume_without_neighbours_never_waits() {
     own.send_burst(&mut net);
     assert_eq!(own.replies(&mut net).len() as u64, BURST);
     assert_eq!(delayed(&mut net), 0);
+}
+
+#[test]
+fn writes_are_never_charged_to_a_clone() {
+    let (mut net, _, _) = contended(&[LARGE]);
+    let own = Session::connect_for(&mut net, SEGMENT, NEIGHBOUR.volume.0);
+    own.send_burst(&mut net);
+    own.replies(&mut net);
+    assert!(delayed(&mut net) > 0);
 }
 
 #[test]
