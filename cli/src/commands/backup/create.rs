@@ -79,11 +79,26 @@ pub(in crate::commands) async fn copy_all(
     mode: Mode<'_>,
     watch: Watcher<'_>,
 ) -> Result<Vec<Backup>, Failure> {
+    copy_and_record(cluster, lock, sources, mode, watch, async |_| Ok(())).await
+}
+
+/// Like [`copy_all`], but then calls `record` for each backup while the snapshots still have their readers.
+pub(in crate::commands) async fn copy_and_record(
+    cluster: &Cluster,
+    lock: &Lock<'_>,
+    sources: &Sources,
+    mode: Mode<'_>,
+    watch: Watcher<'_>,
+    record: impl AsyncFn(&Backup) -> Result<(), Failure>,
+) -> Result<Vec<Backup>, Failure> {
     let work = async |group: &[Opened]| {
         let mut backups = Vec::new();
         for (index, member) in group.iter().enumerate() {
             let watch = |done: f64| watch((index as f64 + done) / group.len() as f64);
             backups.push(Box::pin(copy(cluster, lock, member, group, mode, &watch)).await?);
+        }
+        for backup in &backups {
+            record(backup).await?;
         }
         Ok(backups)
     };

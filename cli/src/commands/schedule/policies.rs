@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_backup::{Access, ErrorKind, Lock, PolicyMark, Repository, Watcher};
+use tidewater_backup::{Access, Backup, ErrorKind, Lock, PolicyMark, Repository, Watcher};
 use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
 use super::{
@@ -148,21 +148,26 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), 
         found => found?,
     };
     let Some(sources) = sources else { return Ok(()) };
+    // Only its reader keeps a snapshot from expiring until it is recorded as the base of the next backup.
+    let record = async |backup: &Backup| {
+        let source = &backup.manifest.source;
+        let request = rpc::RecordPolicyBackupRequest {
+            policy_id: mark.id,
+            volume: source.volume_id,
+            backup: backup.id.clone(),
+            snapshot_id: source.snapshot_id,
+            snapshot_ms: source.snapshot_ms,
+            location: schedule.args.location.address()?,
+        };
+        cluster.record_policy_backup(request).await?;
+        Ok(())
+    };
     let work = async |lock: &Lock<'_>| {
         let copy = async |watch: Watcher<'_>| {
-            create::copy_all(cluster, lock, &sources, Mode::Policy(mark), watch).await
+            let mode = Mode::Policy(mark);
+            create::copy_and_record(cluster, lock, &sources, mode, watch, &record).await
         };
         for backup in watched(copy).await? {
-            let source = &backup.manifest.source;
-            let request = rpc::RecordPolicyBackupRequest {
-                policy_id: mark.id,
-                volume: source.volume_id,
-                backup: backup.id.clone(),
-                snapshot_id: source.snapshot_id,
-                snapshot_ms: source.snapshot_ms,
-                location: schedule.args.location.address()?,
-            };
-            cluster.record_policy_backup(request).await?;
             // For `volume show` and the metrics. With a location, this would hide a stopped schedule there.
             tracking::record(cluster, &backup, "", "").await;
             log_created(&backup);
