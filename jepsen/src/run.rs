@@ -409,7 +409,10 @@ fn work(
         let next_check = Cell::new(until);
         let is_done = || {
             if !is_covered.get() && now() >= next_check.get() {
-                is_covered.set(recorder.satisfies(|events| is_enough(events) && are_felt(events)));
+                is_covered.set(
+                    recorder
+                        .satisfies(|events| is_enough(events) && are_felt(spec.nemesis, events)),
+                );
                 next_check.set(now() + COVERAGE_CHECK_INTERVAL);
             }
             is_covered.get()
@@ -471,9 +474,12 @@ fn work(
     Ok(trouble)
 }
 
-/// Whether each kind of fault in the history has had an effect.
-fn are_felt(events: &[Event]) -> bool {
-    unfelt(&bites(events)).is_empty()
+/// Whether each kind of fault in the history has had an effect, and no other kind can follow.
+fn are_felt(nemesis: Nemesis, events: &[Event]) -> bool {
+    let bites = bites(events);
+    // Migrations start until the clients stop, so the first one could otherwise come too late to have an effect.
+    let awaits_migration = nemesis.migrates() && !bites.iter().any(Bite::is_migration);
+    unfelt(&bites).is_empty() && !awaits_migration
 }
 
 /// Inspects meta states, data directories and logs, even on an unhealthy cluster. Returns the failures.
@@ -514,4 +520,15 @@ fn write(directory: &Path, spec: &RunSpec, outcome: &Outcome) -> anyhow::Result<
         fs::write(&path, content).with_context(|| path.display().to_string())?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_with_migrations_is_not_covered_before_the_first() {
+        assert!(are_felt(Nemesis::KillChunkserver, &[]));
+        assert!(!are_felt(Nemesis::DirectReads, &[]));
+    }
 }

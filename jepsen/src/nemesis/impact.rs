@@ -61,6 +61,10 @@ impl Bite {
     pub fn kind(&self) -> &'static str {
         kind(&self.fault)
     }
+
+    pub(crate) fn is_migration(&self) -> bool {
+        self.kind() == super::migrations::KIND
+    }
 }
 
 /// A client's operation in time.
