@@ -12,14 +12,16 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, Run};
 
 use crate::{
-    CONCURRENCY, Error, ErrorKind, History, Lock, Watcher, blocking,
+    CONCURRENCY, Error, ErrorKind, History, Lock, Repository, Watcher, blocking,
     format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest},
     repository::{
         SPARES, manifest_path, new_spare_path, object_directory, object_path, pending_path,
     },
+    suspects,
 };
 
-/// How much of the repository's content a new backup relies on.
+/// How much of the repository's content a new backup relies on. It never relies on an object that
+/// [`verify`](crate::verify) has marked as damaged.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Base {
@@ -29,6 +31,40 @@ pub enum Base {
     Backup(Box<Backup>, Vec<Range<u64>>),
     /// Read the entire device, and replace any of its objects that is corrupt.
     Nothing,
+}
+
+impl Base {
+    /// Extends the ranges to read by the chunks that the earlier backup stores in `suspects`.
+    async fn avoiding(
+        mut self,
+        repository: &Repository,
+        suspects: &HashSet<Hash>,
+        watch: Watcher<'_>,
+    ) -> Result<Self, Error> {
+        if suspects.is_empty() {
+            return Ok(self);
+        }
+        let Self::Backup(earlier, changed) = &mut self else { return Ok(self) };
+        let read = |(number, index): (u64, IndexRef)| async move {
+            (number, repository.index(index.hash).await)
+        };
+        let mut indexes =
+            stream::iter(earlier.manifest.indexes.clone()).map(read).buffer_unordered(CONCURRENCY);
+        while let Some((number, index)) = indexes.next().await {
+            watch(0.0)?;
+            let index = match index {
+                // The verification could not check the chunks of this index either.
+                Err(error) if error.kind == ErrorKind::Damaged => return Ok(Self::Nothing),
+                result => result?,
+            };
+            for (position, _) in index.into_iter().filter(|(_, hash)| suspects.contains(hash)) {
+                let (offset, len) =
+                    format::chunk_range(earlier.manifest.size_bytes, number, position);
+                changed.push(offset..offset + len);
+            }
+        }
+        Ok(self)
+    }
 }
 
 /// The positions of the chunks to read, by index number.
@@ -80,6 +116,10 @@ impl Plan {
 struct Uploader<'a> {
     lock: &'a Lock<'a>,
     distrusts: bool,
+    /// The objects that are marked as damaged.
+    suspects: HashSet<Hash>,
+    /// The suspects that this backup has rewritten or found intact.
+    repaired: RefCell<HashSet<Hash>>,
     /// Objects of the current index that are stored or being stored.
     claimed: RefCell<HashSet<Hash>>,
     /// The directories of the objects that other processes wrote, and perhaps did not sync.
@@ -107,6 +147,9 @@ impl Uploader<'_> {
         if self.lock.is_condemned(&path) && !self.has_spare(hash).await? {
             self.upload(&new_spare_path(hash), data).await?;
         }
+        if self.suspects.contains(&hash) {
+            self.repaired.borrow_mut().insert(hash);
+        }
         Ok(Some(hash))
     }
 
@@ -121,7 +164,7 @@ impl Uploader<'_> {
     }
 
     async fn is_stored(&self, path: &str, hash: Hash) -> Result<bool, Error> {
-        if !self.distrusts {
+        if !self.distrusts && !self.suspects.contains(&hash) {
             return self.lock.repository.store.exists(path).await;
         }
         match self.lock.repository.object_at(path, hash).await {
@@ -185,12 +228,16 @@ pub async fn create_stored(
         }
         base => base,
     };
+    let suspects = suspects::list(repository).await?;
+    let base = base.avoiding(repository, &suspects, watch).await?;
     let Plan(plan) = Plan::of(device, &base, watch).await?;
     let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
     let distrusts = matches!(base, Base::Nothing);
     let uploader = &Uploader {
         lock,
         distrusts,
+        suspects,
+        repaired: RefCell::default(),
         reused: RefCell::default(),
         claimed: RefCell::default(),
         added_bytes: Cell::new(0),
@@ -227,6 +274,7 @@ pub async fn create_stored(
         uploader.claimed.borrow_mut().clear();
     }
     uploader.sync_reused().await?;
+    suspects::clear(repository, uploader.repaired.take()).await;
     let (generation, sequence) = history.next();
     let manifest = Manifest {
         format: history.source.manifest_format(),

@@ -25,6 +25,7 @@ mod repository;
 mod retention;
 pub mod standby;
 mod store;
+mod suspects;
 #[cfg(test)]
 mod tests;
 

@@ -16,6 +16,7 @@ use crate::{
         revoked_path,
     },
     store::{BATCH_MAX, Directory},
+    suspects,
 };
 
 /// What a prune removed, or would remove.
@@ -95,16 +96,23 @@ pub async fn prune(
         lock.check().await?;
     }
     delete_all(repository, &temporary).await?;
+    let mut obsolete_marks = suspects::list(repository).await?;
+    obsolete_marks.retain(|hash| !live.contains(hash));
     for (number, batch) in garbage.chunks(BATCH_MAX).enumerate() {
         watch(0.5 + 0.5 * (number * BATCH_MAX) as f64 / garbage.len() as f64)?;
         let paths: Vec<_> = batch.iter().map(|(path, _)| path.clone()).collect();
         let retained: HashSet<_> = lock.delete_objects(&paths).await?.into_iter().collect();
+        // A later backup could reuse an object that the server retains.
+        for hash in retained.iter().filter_map(|path| hash_at(path)) {
+            obsolete_marks.remove(&hash);
+        }
         for (_, bytes) in batch.iter().filter(|(path, _)| retained.contains(path)) {
             pruned.retained_objects += 1;
             pruned.removed_objects -= 1;
             pruned.freed_bytes -= bytes;
         }
     }
+    suspects::clear(repository, obsolete_marks).await;
     Ok(pruned)
 }
 

@@ -1,6 +1,6 @@
 //! Restores and verifies backups. Neither needs a lock, so both work on a read-only repository.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use blake3::Hash;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -11,6 +11,7 @@ use crate::{
     CONCURRENCY, Error, ErrorKind, Repository, Watcher,
     format::{self, Backup},
     repository::{damaged, manifest_path, not_authentic, object_path},
+    suspects,
 };
 
 pub(crate) fn misfit(hash: Hash) -> Error {
@@ -79,6 +80,9 @@ pub struct Verified {
     pub chunks: usize,
     /// The missing and corrupt files.
     pub damaged: Vec<Damage>,
+    /// Why the damaged objects could not be marked, as in a read-only repository. Later backups then still trust them.
+    #[serde(skip)]
+    pub marking_failure: Option<String>,
 }
 
 /// A missing or corrupt file, and the backups that need it.
@@ -101,7 +105,8 @@ fn finding<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
     }
 }
 
-/// Reads every object of one backup, or of all, and checks it against its hash.
+/// Reads every object of one backup, or of all, and checks it against its hash. Marks the damaged objects, so that
+/// the next backup that needs one rewrites it.
 pub async fn verify(
     repository: &Repository,
     only: Option<&str>,
@@ -116,6 +121,7 @@ pub async fn verify(
     // Each chunk's length, or its problem.
     let mut checked: HashMap<Hash, Result<u64, String>> = HashMap::new();
     let mut found = BTreeMap::new();
+    let mut damaged_hashes = HashSet::new();
     let total: u64 = backups.iter().map(|backup| backup.manifest.data_bytes()).sum();
     let mut done = 0_u64;
     for Backup { id, manifest } in &backups {
@@ -157,11 +163,13 @@ pub async fn verify(
             continue;
         }
         for (hash, problem) in problems {
+            damaged_hashes.insert(hash);
             let object = object_path(hash);
             let damage = Damage { object: object.clone(), problem, backups: Vec::new() };
             found.entry(object).or_insert(damage).backups.push(id.clone());
         }
     }
+    let marked = suspects::mark(repository, damaged_hashes).await;
     let backups = backups.len() + unreadable.len();
     let manifests = unreadable.into_iter().map(|(id, failure)| Damage {
         object: manifest_path(&id),
@@ -178,5 +186,6 @@ pub async fn verify(
         backups,
         chunks: checked.len(),
         damaged: manifests.chain(found.into_values()).chain(slots).collect(),
+        marking_failure: marked.err().map(|error| error.message),
     })
 }

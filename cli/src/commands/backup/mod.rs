@@ -137,8 +137,11 @@ async fn verify(
     let message = format!("damaged objects: {}; {}", verified.damaged.len(), first.problem);
     let hint = if first.backups.is_empty() {
         "remove the key with `tidewater backup key remove`, and add it again"
-    } else {
+    } else if let Some(cause) = &verified.marking_failure {
+        eprintln!("warning: cannot mark the damage, so later backups can inherit it: {cause}");
         "`tidewater backup create --full` rewrites the damaged chunks that the volume still has"
+    } else {
+        "the next `tidewater backup create` rewrites the damaged chunks that the volume still has"
     };
     Err(Failure::new(Code::Unhealthy, message).hint(hint))
 }

@@ -9,6 +9,7 @@ mod policy;
 mod reader;
 mod s3;
 mod standby;
+mod suspects;
 
 use std::{cell::Cell, collections::BTreeMap, fs, path::PathBuf};
 
