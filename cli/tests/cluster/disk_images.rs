@@ -133,6 +133,10 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         ("short.raw", "needs 8388608"),
         ("<(cat short.raw)", "needs 8388608"),
         ("<(cat short.raw) --size 1GiB", "needs 8388608"),
+        ("<(head -c -1 ext4.raw) --format raw --expect-size 8MiB", "has 8388607 bytes"),
+        ("<(cat short.raw) --format raw --size 8MiB --expect-size 8MiB", "has 7340032 bytes"),
+        ("<(cat ext4.raw) --expect-size 7MiB", "has 8388608 bytes"),
+        ("disk.qcow2 --expect-size 8MiB", "is 8388608 bytes"),
         ("page.qcow2", "looks like raw"),
         ("<(cat disk.qcow2)", "looks like qcow2"),
         ("<(true)", "empty"),
@@ -343,6 +347,7 @@ fn the_commands_for_moving_in_run() {
     for (title, volume) in MOVING_IN.into_iter().zip(["web", "db", "csi/notes"]) {
         for command in section(title) {
             let command = command
+                .replace("20GiB", "20MiB")
                 .replace("/dev/vg0/db", "$(cat device)")
                 .replace("/dev/longhorn/VOLUME", "$(cat device)");
             site.shell.run(&format!("{stand_ins}\n{command}"));

@@ -198,7 +198,7 @@ fn the_guide_runs_and_a_program_unlocks_only_its_own_volume() {
     fs::write(site.home.path().join("recovery.txt"), "correct horse\n").expect("written");
     site.ok("volume import ./image prod/db-01 --format raw");
     for command in GUIDE.into_iter().flat_map(section) {
-        shell.run(&command.replace("/etc/tidewater/keys", "keys"));
+        shell.run(&command.replace("/etc/tidewater/keys", "keys").replace("100GiB", "8KiB"));
     }
     let program = format!("--tls-dir {}", tls_directory("db"));
     site.ok(&format!("volume export prod/db-01 ./out --key-file ./keys/vault.key {program}"));

@@ -56,6 +56,9 @@ pub(crate) struct Args {
     /// Volume size [default: the image's, rounded up to 4KiB]
     #[arg(long)]
     size: Option<ByteSize>,
+    /// Fail unless the unpacked disk has exactly this size; detects a pipe that ends early
+    #[arg(long, value_name = "SIZE")]
+    expect_size: Option<ByteSize>,
     /// Also read the backing files, data file or extents that the image names; only for trusted images
     #[arg(long)]
     follow_backing: bool,
@@ -95,6 +98,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         let (size, allocated) = Box::pin(image.inspect(args.follow_backing)).await?;
         (Some(size), allocated, Copier::Qemu(image))
     };
+    if let Some(bytes) = image_bytes {
+        length::check_expected(path, bytes, args.expect_size)?;
+    }
     let needed_bytes = image_bytes.unwrap_or(1).next_multiple_of(BLOCK_BYTES);
     let size_bytes = args.size.map_or(needed_bytes, |size| size.0);
     volume::check_size(size_bytes)?;
@@ -114,7 +120,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         };
         let read_bytes = Cell::new(0);
         let pieces = pieces.inspect_ok(|piece| {
-            read_bytes.set(piece.end);
+            read_bytes.set(piece.unpadded_end);
             if image_bytes.is_some() {
                 watch(piece.end as f64 / needed_bytes as f64);
             } else {
@@ -126,7 +132,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         }
         let grows = image_bytes.or(args.size.map(|size| size.0)).is_none();
         Box::pin(write_unreserved(context, volume, pieces, grows)).await?;
-        length::check(path, image_bytes.unwrap_or(read_bytes.get()), implied_bytes)
+        let bytes = image_bytes.unwrap_or(read_bytes.get());
+        length::check_expected(path, bytes, args.expect_size)?;
+        length::check(path, bytes, implied_bytes)
     };
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
         interrupt::or_interrupted(Box::pin(copy(volume, report))).await.map_err(ImportError::Copy)
@@ -187,7 +195,7 @@ async fn write(
     volume: &Volume,
     pieces: impl Stream<Item = Result<Piece, Failure>>,
 ) -> Result<(), Failure> {
-    let write = |Piece { offset, end, data }| async move {
+    let write = |Piece { offset, end, data, .. }| async move {
         let size_bytes = volume.info().size_bytes;
         match data {
             _ if end > size_bytes => Err(too_large(size_bytes)),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::unsuitable;
-use crate::failure::Failure;
+use crate::{failure::Failure, units::ByteSize};
 
 /// A disk with larger sectors is longer still, so the result remains a lower bound.
 const SECTOR_BYTES: u64 = 512;
@@ -48,6 +48,18 @@ pub(super) fn check(path: &Path, bytes: u64, implied_bytes: Option<u64>) -> Resu
         "is incomplete: it has {bytes} bytes, but its partition table or file system needs {implied}"
     );
     Err(unsuitable(path, problem).hint("copy it again; --format raw imports its bytes unchanged"))
+}
+
+/// Fails unless the image has exactly the length that the user has stated, if any.
+pub(super) fn check_expected(
+    path: &Path,
+    bytes: u64,
+    expected: Option<ByteSize>,
+) -> Result<(), Failure> {
+    let Some(ByteSize(expected)) = expected.filter(|size| size.0 != bytes) else { return Ok(()) };
+    let problem = format!("has {bytes} bytes, but --expect-size is {expected} bytes");
+    Err(unsuitable(path, problem)
+        .hint("check the source's size, and that it was copied completely"))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use crate::failure::Failure;
 pub(super) struct Piece {
     pub(super) offset: u64,
     pub(super) end: u64,
+    pub(super) unpadded_end: u64,
     /// `None` for zeroes.
     pub(super) data: Option<Vec<u8>>,
 }
@@ -86,9 +87,11 @@ fn read_pieces(
         data.append(&mut head);
         reader.by_ref().take(CHUNK_BYTES - data.len() as u64).read_to_end(&mut data)?;
         let is_last = data.len() < CHUNK_BYTES as usize;
+        let unpadded_end = offset + data.len() as u64;
         data.resize(data.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         let end = offset + data.len() as u64;
-        if !send(Piece { offset, end, data: (!is_zero(&data)).then_some(data) }) || is_last {
+        let data = (!is_zero(&data)).then_some(data);
+        if !send(Piece { offset, end, unpadded_end, data }) || is_last {
             return Ok(());
         }
         offset = end;
