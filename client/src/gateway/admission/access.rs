@@ -10,6 +10,7 @@ use tidewater_proto::{
     ids::VolumeId,
     tls::{self, Caller, Identity, Role},
 };
+use tokio::time::timeout;
 
 use crate::gateway::exports::ExportHandle;
 
@@ -23,6 +24,8 @@ pub(crate) struct Access {
     /// `None` if the exports are not volumes, or the cluster withholds the names. Grants then match the configured
     /// names.
     names: Option<VolumeNames>,
+    /// Whether the meta nodes did not confirm the names in time.
+    has_timed_out: bool,
 }
 
 /// A read-only grant admits a client only to an export whose attachment cannot write.
@@ -32,9 +35,10 @@ pub(super) fn right_for(export: &ExportHandle) -> Right {
 
 impl Access {
     pub(crate) async fn of(caller: Caller, names: Option<VolumeNames>) -> Self {
-        let mut access = Self { caller, names };
+        let mut access = Self { caller, names, has_timed_out: false };
         if let Some((_, names)) = access.program() {
-            names.refresh(REFRESH_TIMEOUT).await;
+            let refreshed = timeout(REFRESH_TIMEOUT, names.refresh(Duration::MAX)).await;
+            access.has_timed_out = refreshed.is_err();
         }
         access.names.take_if(|names| names.is_withheld());
         access
@@ -78,6 +82,15 @@ impl Access {
         }
     }
 
+    /// The message for a client that may not use `name`. It does not reveal whether the export exists.
+    pub(super) fn refusal(&self, name: &str) -> String {
+        if self.has_timed_out && self.matches(name, Right::Read) {
+            format!("cannot look up export {name:?}: timed out waiting for the metadata cluster")
+        } else {
+            "no such export".to_owned()
+        }
+    }
+
     pub(super) fn may_act_as(&self, program: &str) -> bool {
         !matches!(&self.caller, Caller::Certified(identity) if !identity.may_act_as(program))
     }
@@ -104,5 +117,21 @@ impl Access {
             }
             None => pending().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_metadata_timeout_is_not_reported_as_a_missing_export() {
+        let identity = Identity::new("db", Role::Program, vec!["granted".to_owned()]);
+        // No task refreshes these names.
+        let names = VolumeNames::default();
+        let access = Access::of(Caller::Certified(Arc::new(identity)), Some(names)).await;
+        assert!(!access.may_demand("granted", Right::Write));
+        assert!(access.refusal("granted").contains("timed out"));
+        assert_eq!(access.refusal("other"), "no such export");
     }
 }

@@ -188,7 +188,7 @@ impl Client<'_> {
         let mut visible = self.visible.iter().filter_map(Weak::upgrade);
         let is_visible = visible.any(|export| name.is_empty() || export.name() == name);
         if !is_visible && !self.permits(&name, Access::may_demand).await {
-            return Err("no such export".to_owned());
+            return Err(self.access.refusal(&name));
         }
         let export = self.admission.catalog.get(name).await?;
         // The name may now refer to a volume other than the one that was checked.

@@ -28,6 +28,7 @@ use crate::{
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time for which an on-demand export stays attached without a client.
 const LINGER: Duration = Duration::from_secs(1);
+const FENCED: &str = "the export was fenced; reload or restart the gateway";
 
 /// An export that should be offered.
 #[derive(Default)]
@@ -43,6 +44,8 @@ struct Wanted {
     is_held_elsewhere: bool,
     /// The last attempt had no valid key for the volume.
     lacks_key: bool,
+    /// Why the last attempt failed.
+    failure: Option<String>,
     /// For an on-demand export, the last time that a client asked for it or used it. `None` for a permanent export.
     last_used: Option<Instant>,
     /// Whether the export had a client at the last check, which may be several ticks ago.
@@ -62,6 +65,14 @@ impl Wanted {
     /// A handover may have been announced, or the key installed, since the last attempt.
     fn retries_for_clients(&self) -> bool {
         self.is_held_elsewhere || self.lacks_key
+    }
+
+    /// Explains to a client why the export is not offered.
+    fn unavailability(&self) -> &str {
+        if self.due.is_none() {
+            return FENCED;
+        }
+        self.failure.as_deref().unwrap_or("the gateway is still attaching the volume; try again")
     }
 
     fn refuse(&mut self, why: &str) {
@@ -200,7 +211,10 @@ impl<'a> WantedExports<'a> {
             {
                 entry.into_mut()
             }
-            _ => return drop(reply.send(Err("no such export".to_owned()))),
+            (Entry::Occupied(entry), _) => {
+                return drop(reply.send(Err(entry.get().unavailability().to_owned())));
+            }
+            (Entry::Vacant(_), None) => return drop(reply.send(Err("no such export".to_owned()))),
         };
         if wanted.retries_for_clients() {
             wanted.due = wanted.due.map(|_| now);
@@ -239,7 +253,7 @@ impl<'a> WantedExports<'a> {
                     export.is_in_handover() || store.read(name, ExportRecord::awaits_process)
                 });
             if wanted.due.is_none() {
-                wanted.refuse("the export was fenced; reload or restart the gateway");
+                wanted.refuse(FENCED);
                 return true;
             }
             if let Some(attached) = offered {
@@ -266,6 +280,7 @@ impl<'a> WantedExports<'a> {
         wanted.is_held_elsewhere = false;
         wanted.is_resuming = false;
         wanted.lacks_key = false;
+        wanted.failure = None;
         // A later attachment under this name must not fence a client that came in between.
         wanted.config.take_over.limit_to_own();
     }
@@ -288,6 +303,7 @@ impl<'a> WantedExports<'a> {
         }
         wanted.lacks_key = error.lacks_key();
         wanted.refuse(&why);
+        wanted.failure = Some(why);
         let code = meta_error(error).map(|source| source.code);
         wanted.is_held_elsewhere = code == Some(MetaCode::Conflict);
         // An on-demand export is not retried, because its next client asks again.
