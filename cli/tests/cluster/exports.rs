@@ -54,6 +54,10 @@ fn a_gateway_serves_available_volumes_and_adds_others_without_a_restart() {
     await_export(&cluster, gateway, "early");
     let nameless = NbdClient::connect(cluster.address(gateway), "", IO_LIMIT);
     assert!(nameless.is_err(), "the default export would be ambiguous");
+    for (export, cause) in [("late", "attach volume late"), ("unlisted", "no such export")] {
+        let refusal = NbdClient::connect(cluster.address(gateway), export, IO_LIMIT).unwrap_err();
+        assert!(refusal.to_string().contains(cause), "{refusal}");
+    }
     create(&cluster, "late");
     await_export(&cluster, gateway, "late");
 
@@ -165,4 +169,35 @@ fn a_reload_removes_and_replaces_exports_and_leaves_the_others_alone() {
     })
     .unwrap();
     other.write(0, &[3; 4096], true).expect("the other export was never interrupted");
+}
+
+#[test]
+fn a_restarted_gateway_serves_the_active_segments_while_another_is_down() {
+    let spec = ClusterSpec { chunkservers: 2, ..three_servers(SIZE) };
+    let mut cluster = Cluster::start(spec).expect("starts");
+    let volume = cluster.create_volume("v", 8 * SIZE, 1, Durability::Sync).expect("created");
+    let export = ExportSpec { take_over: true, ..ExportSpec::exclusive("v") };
+    let gateway = cluster.add_gateway(&[export]).expect("exported");
+    let address = cluster.address(gateway);
+    let connect = || NbdClient::connect(address, "v", IO_LIMIT).expect("exported");
+    let mut client = connect();
+    for index in 0..8 {
+        client.write(index * SIZE, &[1; 4096], true).expect("written");
+    }
+    let mut primaries = cluster.led(volume.id).expect("listed");
+    let (server, inactive) = primaries.pop_first().expect("one primary");
+    let (_, active) = primaries.pop_first().expect("another primary");
+    cluster.kill(server).expect("killed");
+
+    for end in [Cluster::kill, Cluster::stop] {
+        end(&mut cluster, gateway).expect("ended");
+        cluster.restart(gateway).expect("the gateway attaches the volume");
+        client = connect();
+        client.write(u64::from(active[0]) * SIZE, &[2; 4096], true).expect("written");
+    }
+
+    cluster.restart(server).expect("restarted");
+    let mut data = [0; 4096];
+    client.read(u64::from(inactive[0]) * SIZE, &mut data).expect("read");
+    assert_eq!(data, [1; 4096]);
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::SessionId, rpc};
 
 use self::{
-    decision::{Decision, Facts, decide},
-    request::{Access, Intent, Request},
+    decision::{Decision, Facts, Fencing, decide},
+    request::{Access, Request},
 };
 use super::{access, holders, snapshot::describe_contents, wire};
 use crate::{
@@ -29,8 +29,8 @@ use crate::{
 
 /// How long a forced detach waits for fencing. Shorter than the client's RPC timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a resumption waits for fencing.
-const RESUME_WAIT: Duration = Duration::from_secs(1);
+/// How long an attach waits for [`Fencing`] that is optional.
+const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 const AWAITED: &str = "the volume's chunkservers to acknowledge the fencing token (`tidewater health` shows which are down)";
 /// Interval at which the leader decides again while it waits for a holder to count as silent.
 const DECISION_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ pub(super) async fn attach(
     access::name_reader(&consensus.view().state, &mut request);
     let request = Request::parse(request)?;
     let waiting_since = consensus.now().saturating_sub(request.waited.unwrap_or(0));
-    let (command, liveness) = loop {
+    let (command, liveness, fencing) = loop {
         let decision = {
             let facts = Facts {
                 state: &consensus.view().state,
@@ -61,7 +61,7 @@ pub(super) async fn attach(
             decide(&request, &facts)?
         };
         match decision {
-            Decision::Propose { command, liveness } => break (command, liveness),
+            Decision::Propose { command, liveness, fencing } => break (command, liveness, fencing),
             Decision::Probe(predecessors) => {
                 return Ok(rpc::AttachReply { predecessors, ..rpc::AttachReply::default() });
             }
@@ -81,7 +81,7 @@ pub(super) async fn attach(
     confirm_access(consensus, &request.access, session).await?;
     let keep_alive = holders::keep_alive(consensus, clients, session);
     tokio::select! {
-        fenced = await_fencing(consensus, config, &request.intent, session) => fenced?,
+        fenced = await_fencing(consensus, config, fencing, session) => fenced?,
         never = keep_alive, if liveness != Liveness::Unmonitored => match never {},
     }
     let state = &consensus.view().state;
@@ -104,19 +104,18 @@ async fn confirm_access(consensus: &Consensus, access: &Access, session: Session
 async fn await_fencing(
     consensus: &Consensus,
     config: &MetaConfig,
-    intent: &Intent,
+    fencing: Fencing,
     session: SessionId,
 ) -> Reply<()> {
-    let resumes = *intent == Intent::Resume;
-    let limit = if resumes { RESUME_WAIT } else { config.attach_timeout() };
+    let token = consensus.view().state.attachments.get(&session).map(|row| row.token);
+    let is_optional = token.is_some_and(|token| fencing.is_optional(token));
+    let limit = if is_optional { OPTIONAL_WAIT } else { config.attach_timeout() };
     let ready = |view: &View| match view.state.attachments.get(&session) {
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state != AttachState::Fencing).then_some(Ok(())),
     };
     match consensus.wait_until(limit, AWAITED, ready).await {
-        // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
-        // So a segment that is down need not stall the others.
-        Err(Failure::Waiting { .. }) if resumes => Ok(()),
+        Err(Failure::Waiting { .. }) if is_optional => Ok(()),
         Err(late @ Failure::Waiting { limit_ms, .. }) => {
             Err(name_only_replica(&consensus.view().state, session, limit_ms).unwrap_or(late))
         }

@@ -6,7 +6,7 @@ mod tests;
 
 use tidewater_proto::{
     feature_level::{DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING},
-    ids::SessionId,
+    ids::{SessionId, Token},
 };
 
 use super::request::{Intent, Request};
@@ -18,7 +18,7 @@ use crate::{
         apply::attachments::conflict,
         command::{Attach, Command, Terms},
         outcome::Rejected,
-        rows::Liveness,
+        rows::{AttachmentRow, Liveness},
         snapshot::Op,
     },
 };
@@ -37,11 +37,34 @@ pub(super) struct Facts<'a> {
 #[derive(Debug, PartialEq)]
 pub(super) enum Decision {
     /// Applying the command checks for conflicts, and may still reject it.
-    Propose { command: Box<Command>, liveness: Liveness },
+    Propose { command: Box<Command>, liveness: Liveness, fencing: Fencing },
     /// A conflicting holder has not been heard since the client began to wait, and may soon count as silent.
     Wait,
     /// The client must first check whether the processes with these keys are running.
     Probe(Vec<String>),
+}
+
+/// Whether the reply must wait until every primary has acknowledged the attachment's token.
+///
+/// A primary serves a token only once it refuses the older ones. The wait therefore matters only while an earlier
+/// writer may still be running, and otherwise a segment that is down need not stall the others.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Fencing {
+    Required,
+    /// The command itself fails unless it replaces the client's previous process.
+    Optional,
+    /// A higher token shows that another writer has attached between the decision and its command.
+    OptionalUpTo(Token),
+}
+
+impl Fencing {
+    pub(super) fn is_optional(self, token: Token) -> bool {
+        match self {
+            Self::Required => false,
+            Self::Optional => true,
+            Self::OptionalUpTo(highest) => token <= highest,
+        }
+    }
 }
 
 pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, Rejected> {
@@ -65,8 +88,43 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
         attach.terms.silent = predecessors.silent;
     }
     let liveness = attach.liveness;
+    let fencing = match request.intent {
+        Intent::Resume => Fencing::Optional,
+        // Only gateways state a tenure. Other clients rely on an attach to report that a volume is unavailable.
+        Intent::Open { .. } if attach.terms.tenure.is_some() => gateway_fencing(state, &attach),
+        Intent::Open { .. } | Intent::ReadSnapshot(_) | Intent::RollBack(_) => Fencing::Required,
+    };
     let command = Box::new(command(state, &request.intent, attach)?);
-    Ok(Decision::Propose { command, liveness })
+    Ok(Decision::Propose { command, liveness, fencing })
+}
+
+/// Waives the wait if every earlier writer has detached itself, is gone, or is already fenced on all segments.
+fn gateway_fencing(state: &State, attach: &Attach) -> Fencing {
+    let volume = keys::labelled(state, &attach.volume).and_then(|id| state.volumes.get(&id));
+    let Some(volume) = volume else { return Fencing::Required };
+    let gone = attach.terms.replaces.as_deref().unwrap_or_default();
+    let is_rival = |row: &AttachmentRow| {
+        conflict(row, attach.mode, attach.terms.excludes_writers) && !gone.contains(&row.session)
+    };
+    // A further shared writer does not raise the token, so a take-over could end one that this decision has missed.
+    let may_miss_rival = attach.take_over && !volume.exclusive_last;
+    if may_miss_rival || state.attachments_of(volume.id).any(is_rival) {
+        return Fencing::Required;
+    }
+    // Ending a writer by force raises the token, and an acknowledgement also binds the segment's later primaries.
+    // A higher value is no acknowledgement, but the mark of a forced segment.
+    let is_acknowledged = state
+        .segments_of(volume.id, 0)
+        .all(|record| record.active.is_some_and(|(_, acked)| acked == volume.token));
+    // A gateway learns a tenure that is a token only after the earlier writers have stopped. The destination of a
+    // handover learns its tenure, which exceeds every token, before that.
+    let is_last_writer =
+        attach.terms.tenure == Some(volume.tenure) && (1..=volume.token.0).contains(&volume.tenure);
+    if is_acknowledged || is_last_writer {
+        Fencing::OptionalUpTo(Token(volume.token.0 + 1))
+    } else {
+        Fencing::Required
+    }
 }
 
 /// Drops the parts of a request that the protocol ignores at this feature level.
