@@ -683,7 +683,7 @@ findings! {
         severity: Warning,
         subject: VolumeData,
         source: Check(checks::layout::volumes_needing_both_hosts),
-        remedy: "Add a third storage host, or run `volume set NAME --replicas 2`.",
+        remedy: "Add a third storage host. To stay with two and a witness, run `volume set NAME --replicas 2`.",
     }
     /// A witness shares its host with a chunkserver, so it cannot break a tie when that host fails.
     WitnessOnStorageHost = "WITNESS_ON_STORAGE_HOST" {

@@ -430,9 +430,9 @@ pub(crate) fn blocked_drains(
         let records = state.index.on_server(id).filter_map(|segment| state.segment(segment));
         if let count @ 1.. = records.filter(|r| r.copy_on(id).is_some() && is_blocked(r)).count() {
             let message = format!(
-                "the drain cannot finish: no other host that is up and not slow has room for {}; add a \
-                 chunkserver, or cancel the drain with `tidewater node uncordon {id}`",
-                counted(count, "replica")
+                "the drain cannot finish: no other host that is up and not slow has room for {}; {}",
+                counted(count, "replica"),
+                state.drain_remedy(id)
             );
             found.push((id.to_string(), message));
         }

@@ -129,6 +129,20 @@ impl State {
         self.hosts.withdrawn.values().any(|row| row.meta_nodes.contains(&id))
     }
 
+    /// Whether the server leaves the cluster with its host.
+    pub(crate) fn is_being_removed(&self, server: ServerId) -> bool {
+        let mut rows = self.hosts.withdrawn.values();
+        rows.any(|row| row.purpose == Purpose::Removal && row.servers.contains(&server))
+    }
+
+    /// The advice for a drain that lacks a destination.
+    pub(crate) fn drain_remedy(&self, server: ServerId) -> String {
+        if self.is_being_removed(server) {
+            return "add a host".to_owned();
+        }
+        format!("add a chunkserver, or cancel the drain with `tidewater node uncordon {server}`")
+    }
+
     /// If the server's host is in maintenance, the time for which it may be down before its data is rebuilt.
     pub(crate) fn maintenance_ms(&self, server: ServerId) -> Option<u64> {
         let row = self.hosts.withdrawn.values().find(|row| row.servers.contains(&server))?;

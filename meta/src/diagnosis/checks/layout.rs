@@ -11,12 +11,18 @@ pub(crate) fn volumes_needing_both_hosts(state: &State, _: &Observations) -> Vec
     if count_hosts(state.servers.values()) != 2 {
         return Vec::new();
     }
+    // A witness shows that two hosts are intended. Otherwise the third has been removed, or has yet to join.
+    let has_witness = state.has_witness();
     let exposed = state.volumes.values().filter(|v| v.trashed.is_none() && floor(v.replicas) > 1);
     let problems = exposed.map(|volume| {
+        let remedy = if has_witness {
+            format!("add a host, or run `tidewater volume set {} --replicas 2`", volume.name)
+        } else {
+            "add a host".to_owned()
+        };
         let message = format!(
-            "with {} replicas on two hosts, I/O stops if either host fails; add a host, or run `tidewater volume set \
-             {} --replicas 2`",
-            volume.replicas, volume.name
+            "with {} replicas on two hosts, I/O stops if either host fails; {remedy}",
+            volume.replicas
         );
         (volume.name.clone(), message)
     });

@@ -25,6 +25,8 @@ pub(super) struct RepairCheck {
     largest_fit: BTreeMap<(Vec<ServerId>, bool), Option<u64>>,
     prefers_redundancy: bool,
     blocked_segments: usize,
+    /// Whether a server that stays in the cluster takes no replicas, for example because it is down or cordoned.
+    has_unusable_server: bool,
     /// The servers that could take a blocked segment's replica if they had the space.
     full_servers: BTreeSet<ServerId>,
     /// The replica sets for which `full_servers` is complete.
@@ -43,6 +45,7 @@ impl RepairCheck {
             largest_fit: BTreeMap::new(),
             prefers_redundancy,
             blocked_segments: 0,
+            has_unusable_server: false,
             full_servers: BTreeSet::new(),
             examined_sets: BTreeSet::new(),
         }
@@ -52,9 +55,19 @@ impl RepairCheck {
         let needs_spare = record.members.len() + record.learners.len() < record.replicas.into()
             || self.awaits_recovery(record);
         if needs_spare && !self.has_spare(state, record, size::at_least(sizes, record)) {
+            if self.blocked_segments == 0 {
+                self.note_unusable_servers(state);
+            }
             self.blocked_segments += 1;
             self.note_full_servers(state, record);
         }
+    }
+
+    fn note_unusable_servers(&mut self, state: &State) {
+        let usable: BTreeSet<_> =
+            self.spares.iter().filter(|spare| !spare.low).map(|spare| spare.server).collect();
+        self.has_unusable_server =
+            state.servers.keys().any(|&id| !usable.contains(&id) && !state.is_being_removed(id));
     }
 
     /// Records the servers that satisfy the placement rules for a blocked segment, and so lack only space.
@@ -109,9 +122,13 @@ impl RepairCheck {
 
     pub(super) fn finish(self, findings: &mut Findings) {
         if let count @ 1.. = self.blocked_segments {
+            let remedy = if self.has_unusable_server || !self.full_servers.is_empty() {
+                "restart, uncordon or add a chunkserver, or free space"
+            } else {
+                "add a host"
+            };
             let mut message = format!(
-                "no server can take the missing replicas of {}; restart, uncordon or add a \
-                 chunkserver, or free space",
+                "no server can take the missing replicas of {}; {remedy}",
                 counted(count, "segment")
             );
             if let Some(first) = self.full_servers.first() {

@@ -8,6 +8,7 @@ use tidewater_proto::{
 };
 
 use super::{
+    layout::volumes_needing_both_hosts,
     segments::{SegmentCheck, check_changed_segment, possibly_unhealthy},
     servers::{check_server, volumes_on},
     snapshots,
@@ -19,14 +20,15 @@ use crate::{
         warnings::{self, Raised},
     },
     health::detector::{Detector, Heartbeat},
-    schedule::fleet,
+    schedule::{fleet, rebalance},
     state::{
         State,
         command::Command,
+        hosts::{self, Purpose},
         layout,
         snapshot::{Ranges, SnapshotKey, SnapshotRow},
     },
-    testing::{World, record, segment, volume},
+    testing::{World, member, record, segment, volume, withdrawal},
 };
 
 fn world(servers: u64, volumes: &[&str]) -> World {
@@ -77,6 +79,29 @@ fn repair_is_blocked_only_without_a_spare() {
         assert_eq!(groups.iter().any(|group| group.code == "REPAIR_BLOCKED"), is_blocked);
         assert_eq!(volumes_on(&world.state, ServerId(2)), [VolumeId(1)]);
     }
+}
+
+#[test]
+fn the_only_advice_after_a_host_removal_is_to_add_a_host() {
+    let observed = observations(&rpc::ProcessHealth::default());
+    let advice = |state: &State| -> Vec<String> {
+        let groups = check(state, &[ServerId(3)].into(), &[segment(0)]);
+        let repair = groups.iter().find(|group| group.code == "REPAIR_BLOCKED").expect("blocked");
+        let mut problems = rebalance::blocked_drains(state, &[], &|_| None);
+        problems.extend(volumes_needing_both_hosts(state, &observed));
+        let messages = problems.iter().map(|(_, text)| text).chain([&repair.findings[0].message]);
+        messages.map(|text| text.split_once("; ").expect("advice").1.to_owned()).collect()
+    };
+    let mut world = world(3, &["v"]);
+    let former = vec![member(3)];
+    world.state.put_segment(SegmentRecord { replicas: 3, floor: 2, former, ..record(&[1, 2]) });
+    assert_eq!(advice(&world.state), ["restart, uncordon or add a chunkserver, or free space"]);
+
+    world.run(withdrawal(3, Purpose::Removal)).expect("withdrawn");
+    let during = advice(&world.state);
+    world.run(Command::Host(hosts::Op::RemoveServers { name: "host-3".into() })).expect("removed");
+    let after = advice(&world.state);
+    assert_eq!([during, after], [["add a host"; 2]; 2]);
 }
 
 #[test]
@@ -264,8 +289,10 @@ fn only_three_replicas_on_exactly_two_hosts_need_both_hosts() {
         [(2, 3, true), (2, 2, false), (3, 3, false), (1, 3, false)]
     {
         let mut world = World::new(hosts);
+        let witness = layout::Op::Role { node: 3, is_witness: true };
+        world.run(Command::Layout(witness)).expect("recorded");
         world.run(Command::CreateVolume(volume("v", replicas))).expect("created");
-        let found = super::layout::volumes_needing_both_hosts(&world.state, &observed);
+        let found = volumes_needing_both_hosts(&world.state, &observed);
         let has_advice = found.iter().any(|(_, text)| text.contains("volume set v --replicas 2"));
         assert_eq!(has_advice, is_reported, "{replicas} replicas on {hosts} hosts");
     }

@@ -134,9 +134,9 @@ pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(St
         }
         if count > 0 {
             let message = format!(
-                "the drain cannot finish: no other host can take {}; add a \
-                 chunkserver, thaw their volumes, or cancel the drain with `tidewater node uncordon {id}`",
-                counted(count, "erasure-coded fragment")
+                "the drain cannot finish: no other host can take {}; thaw their volumes or {}",
+                counted(count, "erasure-coded fragment"),
+                state.drain_remedy(id)
             );
             found.push((id.to_string(), message));
         }
