@@ -358,7 +358,10 @@ fn run(args: Args) -> Result<(), Failure> {
         noun => run_verb(&global, noun, true),
     };
     match result {
-        Err(failure) if caller.is_some() => Err(target::name_endpoints(failure, &global.endpoint)),
+        Err(failure) if caller.is_some() => match runtime() {
+            Ok(runtime) => Err(runtime.block_on(target::explain(failure, &global.endpoint))),
+            Err(_) => Err(failure),
+        },
         other => other,
     }
 }

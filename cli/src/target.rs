@@ -52,13 +52,35 @@ fn is_member(host: &HostDefaults, endpoint: &String) -> bool {
     cluster.is_ok_and(|cluster| cluster.known_endpoints().contains(endpoint))
 }
 
+/// Describes this host's removal from the cluster at `endpoints`, if it has been removed.
+pub(crate) async fn removal(endpoints: &[String]) -> Option<Failure> {
+    let host = HostDefaults::load()?;
+    if !endpoints.iter().any(|endpoint| is_member(&host, endpoint)) {
+        return None;
+    }
+    Box::pin(tidewater_join::find_removal(&host)).await
+}
+
+/// Explains a failure to reach the cluster. The exit code stays the same.
+pub(crate) async fn explain(failure: Failure, endpoints: &[String]) -> Failure {
+    if matches!(failure.code, Code::Unreachable | Code::TimedOut)
+        && let Some(removal) = removal(endpoints).await
+    {
+        // The original message states whether the request may have taken effect.
+        let message = format!("{removal} (the request failed with: {failure})");
+        return Failure { code: failure.code, message, hint: removal.hint };
+    }
+    name_endpoints(failure, endpoints)
+}
+
 /// Adds the endpoints to a failure to reach the cluster, because the user may never have typed them.
-pub(crate) fn name_endpoints(mut failure: Failure, endpoints: &[String]) -> Failure {
+fn name_endpoints(mut failure: Failure, endpoints: &[String]) -> Failure {
     if matches!(failure.code, Code::Unreachable | Code::TimedOut) {
         failure.message = format!("{} (cluster at {})", failure.message, endpoints.join(","));
     }
     if failure.code == Code::Unreachable
         && endpoints == [DEFAULT_ENDPOINT]
+        && std::env::var_os("TIDEWATER_ENDPOINT").is_none()
         && !rustix::process::geteuid().is_root()
     {
         failure.hint =

@@ -26,6 +26,7 @@ pub use self::{
     certificates::{Invite, create_host_token, install_issuer},
     defaults::HostDefaults,
     join::{JoinArgs, Joined, run},
+    membership::find_removal,
     settings::quoted,
     setup::{NewCluster, SetupArgs, set_up},
     token::{Files, Token, new_secret, sha256},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidewater_base::{
-    config::{self, ChunkserverFile, MetaFile, TopologyFile},
+    config::{self, ChunkserverFile, GatewayFile, MetaFile, TopologyFile},
     failure::Failure,
 };
 use tidewater_proto::tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR};
@@ -29,6 +29,8 @@ pub(super) const CONSOLE_LISTEN: SocketAddr =
 pub(super) const META_PORT: u16 = 7400;
 const SHARD_PORT: u16 = 7411;
 const ENDPOINT_VARIABLE: &str = "TIDEWATER_ENDPOINT";
+/// The packaged settings of the services whose certificate the operator provides.
+const BACKUP_FILES: [&str; 2] = ["backup.env", "backup-schedule.env"];
 
 /// The inputs of the files.
 pub(super) struct Settings<'a> {
@@ -56,6 +58,7 @@ impl Settings<'_> {
         let member = &machine.member;
         let mut endpoints = self.admission.endpoints.clone();
         if !member.is_server() {
+            self.write_backup_endpoints(&endpoints)?;
             return write_environment(&machine.environment_file(), &endpoints, &machine.tls);
         }
         if member.runs(Service::Meta) {
@@ -73,6 +76,8 @@ impl Settings<'_> {
                 add_devices(table, devices);
             })?;
         }
+        // This reads the earlier endpoints from the gateway's file, and so precedes the change of that file.
+        self.write_backup_endpoints(&endpoints)?;
         self.edit(&machine.config.join("gateway.toml"), |table| {
             if table.is_empty() {
                 set(table, "export-all", true);
@@ -84,6 +89,34 @@ impl Settings<'_> {
             self.write_client_files(&endpoints)?;
         }
         Ok(())
+    }
+
+    /// Points the installed backup services at the cluster, unless the operator has chosen their endpoints.
+    fn write_backup_endpoints(&self, endpoints: &[String]) -> Result<(), Failure> {
+        let machine = self.machine;
+        let earlier = self.earlier_endpoints();
+        let tls = quoted(&machine.tls.to_string_lossy());
+        for name in BACKUP_FILES {
+            let path = machine.config.join(name);
+            let Some(text) = files::read(&path)? else { continue };
+            let is_chosen = variable(&text, ENDPOINT_VARIABLE)
+                .is_some_and(|old| old != PACKAGED_ENDPOINT && Some(old) != earlier.as_deref());
+            // A machine can be a client of several clusters, so only the certificate shows which one a service uses.
+            let uses_cluster =
+                machine.member.is_server() || variable(&text, DIR_VARIABLE) == Some(tls.as_str());
+            if uses_cluster && !is_chosen {
+                set_variables(&path, &[(ENDPOINT_VARIABLE, &endpoints.join(","))])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The quoted endpoints that an earlier `setup` or `join` wrote. They remain when a host starts afresh.
+    fn earlier_endpoints(&self) -> Option<String> {
+        let path = self.machine.config.join("gateway.toml");
+        let text = files::read(&path).ok()??;
+        let gateway: GatewayFile = config::read(&path).ok()?;
+        text.starts_with(HEADER).then(|| quoted(&gateway.meta.join(",")))
     }
 
     /// Points the console and the mounts of `/etc/fstab` at the cluster.
@@ -273,6 +306,11 @@ fn write_environment(path: &Path, endpoints: &[String], tls: &Path) -> Result<()
     let endpoints = endpoints.join(",");
     let tls = tls.to_string_lossy();
     set_variables(path, &[(ENDPOINT_VARIABLE, endpoints.as_str()), (DIR_VARIABLE, &*tls)])
+}
+
+/// The last value that an environment file assigns to `name`, with its quotes.
+fn variable<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Sets variables in a file that both a shell and systemd can read.

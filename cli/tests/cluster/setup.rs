@@ -1,6 +1,6 @@
 //! `tidewater setup`, and the hosts that join with its token. `make test-package` runs the same under systemd.
 
-use std::fs;
+use std::{fs, os::unix::net::UnixDatagram};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -9,7 +9,7 @@ use crate::{
     golden::pin,
     markdown::{commands, page},
     operations::section,
-    shell::{Background, Shell},
+    shell::{Background, LIMIT, Shell},
     tool::{have, skip},
     transcript,
 };
@@ -20,6 +20,7 @@ pub(crate) const TWO_HOSTS_GUIDE: [&str; 2] = ["Setting up two hosts", "Growing 
 pub(crate) const README_SECTION: &str = "Three hosts in three commands";
 /// The id of a join token in the guide.
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
+const PACKAGED_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/config");
 const USAGE: i32 = 2;
 const CONFLICT: i32 = 4;
 const UNREACHABLE: i32 = 5;
@@ -83,6 +84,22 @@ impl Hosts {
         fs::read_to_string(self.directory.path().join(path)).expect(path)
     }
 
+    /// Installs the package's environment files, which may hold passwords.
+    fn install_package(&self, host: &str) {
+        self.shell.run(&format!("install -D -m 0600 -t {host}/etc {PACKAGED_FILES}/*.env"));
+    }
+
+    /// Checks that every environment file of the host names the same meta nodes as its console's.
+    fn assert_same_endpoints(&self, host: &str) {
+        self.shell.run(&format!(
+            "wanted=$(grep ^TIDEWATER_ENDPOINT= {host}/etc/console.env)
+             for file in {host}/etc/*.env; do
+                 test \"$(grep ^TIDEWATER_ENDPOINT= $file)\" = \"$wanted\"
+                 test $(stat -c %a $file) = 600
+             done"
+        ));
+    }
+
     fn await_members(&self, voters: usize, learners: usize) {
         self.shell.await_code(
             &format!(
@@ -102,6 +119,17 @@ impl Hosts {
     }
 }
 
+/// Reads a service's notifications until it is ready, or no more arrive.
+fn receives_ready(systemd: &UnixDatagram) -> bool {
+    let mut message = [0; 128];
+    while let Ok(length) = systemd.recv(&mut message) {
+        if message[..length].ends_with(b"STATUS=ready") {
+            return true;
+        }
+    }
+    false
+}
+
 #[test]
 fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     let [starting, adding, clients, tokens] = GUIDE.map(section);
@@ -110,6 +138,10 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
         assert!(readme.iter().any(|shown| shown.text == *text), "the README lacks {text}");
     }
     let mut hosts = Hosts::new();
+    for host in ["node1", "node2", "node3"] {
+        hosts.install_package(host);
+    }
+    hosts.shell.run("echo TIDEWATER_ENDPOINT=chosen.invalid:7400 >> node3/etc/backup.env");
     let first = hosts.add("node1", &starting[0]);
     let _second = hosts.add("node2", &format!("{} --zone west", adding[0]));
     hosts.await_members(1, 1);
@@ -121,6 +153,9 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     hosts.await_ready("node4");
     hosts.await_members(3, 1);
     hosts.shell.run("ls node{1,2,3,4}/srv/nvme0/tidewater/slots");
+    hosts.assert_same_endpoints("node1");
+    hosts.assert_same_endpoints("node2");
+    assert!(hosts.read("node3/etc/backup.env").ends_with("=chosen.invalid:7400\n"));
 
     for text in adding[1..].iter().chain(&clients).chain(&tokens) {
         let text = text.replace("TOKEN", "$(cat token) --config-dir client");
@@ -131,6 +166,15 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     let printed = hosts.read("node1/out") + &hosts.read("node2/out") + &hosts.shell.printed();
     transcript::assert_current(&GUIDE, &printed);
     transcript::assert_current(&[README_SECTION], &printed);
+    // A client's join changes only the services that use its certificate.
+    hosts.install_package("vault");
+    hosts.shell.run(
+        "sed -i s,/etc/tidewater/tls/backup,$PWD/vault/etc/tls/vault, vault/etc/backup-schedule.env
+         token=$(tidewater join-token create vault --role program --volume v --timeout 1m | grep ^twjoin)
+         tidewater join $token --config-dir vault/etc --timeout 1m
+         grep -Fx $(grep ^TIDEWATER_ENDPOINT= vault/etc/vault.env) vault/etc/backup-schedule.env",
+    );
+    assert_eq!(hosts.read("vault/etc/backup.env"), page("packaging/config/backup.env"));
     hosts.shell.await_code(&format!(": < /dev/tcp/127.0.0.1/{}", hosts.console), 0);
     let volumes = crate::console::request(hosts.console, "GET /api/volumes", "Host: localhost");
     assert!(volumes.starts_with("HTTP/1.1 200"), "{volumes}");
@@ -141,6 +185,15 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     hosts.await_members(3, 1);
     hosts.shell.run("tidewater host remove node1 --yes --timeout 1m");
     hosts.await_members(3, 0);
+
+    // The removed host returns, and only its meta node knows the other hosts.
+    hosts.shell.set("TIDEWATER_CONFIG_DIR", "node1/etc");
+    hosts.shell.set("TIDEWATER_META_NODES_DIR", "");
+    let _returned = hosts.shell.start("tidewater meta run --config node1/etc/meta.toml");
+    for command in ["health", "volume list"] {
+        let output = format!("(tidewater {command} --timeout 1s 2>&1 || true)");
+        hosts.shell.await_code(&format!("{output} | grep 'this host has been removed'"), 0);
+    }
 }
 
 #[test]
@@ -149,6 +202,7 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     let mut hosts = Hosts::new();
     let _first = hosts.add("node1", &setting_up[0]);
     let _second = hosts.add("node2", &setting_up[1]);
+    hosts.install_package("small");
     let join_witness = hosts.command("small", &setting_up[2]);
     let witness = hosts.start("small", &join_witness);
     hosts.await_ready("small");
@@ -188,6 +242,7 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     let _voter = hosts.start("small", &format!("{join} --disk small/srv/nvme0"));
     hosts.await_ready("small");
     hosts.await_members(4, 0);
+    hosts.assert_same_endpoints("small");
     assert!(!hosts.read("small/etc/meta.toml").contains("witness"));
     assert!(!hosts.read("small/etc/chunkserver.toml").contains("wrong"));
 }
@@ -223,6 +278,16 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     let endpoint = created["endpoint"].as_str().expect("a string");
     hosts.assert_refused("tidewater volume list --timeout 2s", UNREACHABLE, endpoint);
 
+    // The backup service names the cluster that it cannot reach, and is ready only once that answers.
+    let systemd = UnixDatagram::bind(hosts.directory.path().join("notify")).expect("bound");
+    systemd.set_nonblocking(true).expect("set");
+    let _backups = hosts.shell.start(
+        "env -u TIDEWATER_PARENT NOTIFY_SOCKET=notify \
+         tidewater backup schedule --policies --repo $PWD/repo --timeout 1s 2> backups.log",
+    );
+    hosts.shell.await_code(&format!("grep -F 'cluster at {endpoint}' backups.log"), 0);
+    assert!(!receives_ready(&systemd));
+
     hosts.assert_refused(&format!("{setup} --disk spare"), CONFLICT, "other disks");
     hosts.assert_refused(&format!("{setup} --address 127.0.0.2"), CONFLICT, endpoint);
     hosts.assert_refused(&setup.replace("--name node1", "--name x"), CONFLICT, "already named");
@@ -239,6 +304,9 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     let _running = hosts.start("node1", &setup);
     hosts.await_ready("node1");
     assert!(hosts.read("node1/out").contains(&created["cluster"].to_string()));
+    systemd.set_nonblocking(false).expect("set");
+    systemd.set_read_timeout(Some(LIMIT)).expect("set");
+    assert!(receives_ready(&systemd));
     hosts.shell.run(
         "tidewater volume show v --timeout 1m; tidewater node list --timeout 1m | grep d0:ssd
          grep kept used/tidewater/slots; grep kept node1/srv/nvme0/file",

@@ -33,6 +33,14 @@ pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::Findin
     findings.groups()
 }
 
+/// The other meta nodes refuse a removed host, so it cannot judge them.
+pub(super) fn on_removed_host(removal: Failure) -> Vec<rpc::FindingGroup> {
+    let message = format!("{}; {}", removal.message, removal.hint.unwrap_or_default());
+    let mut findings = Findings::default();
+    findings.add(Finding::MetaNoLeader, &[], || ("cluster".to_owned(), message));
+    findings.groups()
+}
+
 /// Lists every segment, which is slow in a large cluster.
 pub(super) async fn with_older_leader(
     context: &Context,

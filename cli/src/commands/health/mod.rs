@@ -15,6 +15,7 @@ use crate::{
     commands::Context,
     failure::{Code, Failure},
     output::{Format, item, line},
+    target,
 };
 
 /// Rows per code in a table. The other formats have all that the leader lists.
@@ -49,7 +50,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         Ok(report) => report.groups,
         // The check needs a quorum, whereas `status` may still name a leader that has lost it.
         Err(failure) if matches!(failure.code, Code::Unreachable | Code::TimedOut) => {
-            fallback::without_leader(&status).await
+            match target::removal(context.cluster.endpoints()).await {
+                Some(removal) => fallback::on_removed_host(removal),
+                None => fallback::without_leader(&status).await,
+            }
         }
         Err(failure) => return Err(failure),
     };

@@ -121,7 +121,8 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
         Ok(tasks)
     };
     let run = async |names: Vec<String>| Box::pin(back_up(schedule, pruner, &names)).await;
-    worker::serve(schedule.pace, schedule.pace.period(), "back up", search, run).await;
+    worker::serve(&schedule.cluster, schedule.pace, schedule.pace.period(), "back up", search, run)
+        .await;
 }
 
 /// Lists the volumes under the prefixes, and learns from them which repository the location must have. Also returns

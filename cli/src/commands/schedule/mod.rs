@@ -14,6 +14,8 @@ mod worker;
 
 use std::time::Duration;
 
+use tidewater_client::rpc;
+
 pub(crate) use self::settings::Args;
 use self::{pruner::Pruner, settings::Schedule};
 use crate::{
@@ -25,6 +27,7 @@ use crate::{
 
 /// The time that tasks have to delete their snapshots and locks after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     crate::server::set_up_process();
@@ -40,15 +43,31 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
     let every = schedule.args.every.map(|every| tracing::field::display(Span(every)));
     tracing::info!(every, "started the schedule");
-    crate::readiness::report();
     let pruner = Pruner::default();
     tokio::join!(
+        Box::pin(report_readiness(schedule)),
         Box::pin(backups::serve(schedule, &pruner)),
         Box::pin(policies::serve(schedule, &pruner)),
         Box::pin(pruner.serve(schedule)),
         Box::pin(standbys::serve(schedule)),
     );
     Ok(())
+}
+
+/// Reports the service as ready once its cluster has a leader. Until then, the searches log their failures.
+async fn report_readiness(schedule: &Schedule) {
+    let connect = async {
+        loop {
+            let status = schedule.cluster.status(rpc::StatusRequest::default()).await;
+            if status.is_ok_and(|status| status.leader.is_some()) {
+                return Ok::<_, Failure>(());
+            }
+            tokio::time::sleep(CONNECT_INTERVAL).await;
+        }
+    };
+    if or_interrupted(Box::pin(connect)).await.is_ok() {
+        crate::readiness::report();
+    }
 }
 
 /// Checks the key, and that the repository is the one that has received the earlier backups.

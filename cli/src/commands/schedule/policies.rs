@@ -87,7 +87,7 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
         Ok(started.elapsed() + SEARCH_INTERVAL)
     };
     let pace = Pace { every: NOMINAL_INTERVAL, ..schedule.pace };
-    worker::serve(pace, SEARCH_INTERVAL, "back up", search, run).await;
+    worker::serve(&schedule.cluster, pace, SEARCH_INTERVAL, "back up", search, run).await;
 }
 
 /// The policies that have the schedule's repository.

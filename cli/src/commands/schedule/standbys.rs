@@ -91,7 +91,7 @@ pub(super) async fn serve(schedule: &Schedule) {
         }
         result
     };
-    worker::serve(*pace, pace.period(), "update", search, run).await;
+    worker::serve(&schedule.cluster, *pace, pace.period(), "update", search, run).await;
 }
 
 /// The standbys that the plan has yet to create. Forgets the refusals of all others.

@@ -9,12 +9,13 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tidewater_backup::Watcher;
+use tidewater_client::Cluster;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::queue::{Pace, Queue};
 use crate::{
     failure::{Code, Failure},
-    interrupt,
+    interrupt, target,
     units::Span,
 };
 
@@ -25,6 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// Runs the tasks that `search` finds, until a signal has arrived and the running ones have ended. A task returns the
 /// time from its start until it is due again.
 pub(super) async fn serve<T>(
+    cluster: &Cluster,
     pace: Pace,
     search_interval: Duration,
     action: &str,
@@ -40,7 +42,10 @@ pub(super) async fn serve<T>(
             ticks.tick().await;
             match search().await {
                 Ok(tasks) => queue.borrow_mut().offer(tasks, Instant::now()),
-                Err(failure) => warn(&format!("find the volumes to {action}"), &failure),
+                Err(failure) => {
+                    let failure = target::explain(failure, cluster.endpoints()).await;
+                    warn(&format!("find the volumes to {action}"), &failure);
+                }
             }
         }
     };
