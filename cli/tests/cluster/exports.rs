@@ -10,7 +10,7 @@ use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
-use tidewater_proto::rpc::Durability;
+use tidewater_proto::rpc::{Durability, GetVolumeRequest};
 
 use crate::{
     binary::tidewater,
@@ -187,17 +187,25 @@ fn a_restarted_gateway_serves_the_active_segments_while_another_is_down() {
     let mut primaries = cluster.led(volume.id).expect("listed");
     let (server, inactive) = primaries.pop_first().expect("one primary");
     let (_, active) = primaries.pop_first().expect("another primary");
-    cluster.kill(server).expect("killed");
 
     for end in [Cluster::kill, Cluster::stop] {
+        cluster.kill(server).expect("killed");
         end(&mut cluster, gateway).expect("ended");
         cluster.restart(gateway).expect("the gateway attaches the volume");
         client = connect();
         client.write(u64::from(active[0]) * SIZE, &[2; 4096], true).expect("written");
-    }
 
-    cluster.restart(server).expect("restarted");
-    let mut data = [0; 4096];
-    client.read(u64::from(inactive[0]) * SIZE, &mut data).expect("read");
-    assert_eq!(data, [1; 4096]);
+        cluster.restart(server).expect("restarted");
+        let mut data = [0; 4096];
+        client.read(u64::from(inactive[0]) * SIZE, &mut data).expect("read");
+        assert_eq!(data, [1; 4096]);
+        let is_ready = |cluster: &Cluster| {
+            let request = GetVolumeRequest { name: "v".to_owned() };
+            match cluster.block_on(cluster.control().get_volume(request)) {
+                Ok(volume) if volume.attachments[0].ready => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        };
+        cluster.await_condition("every segment's token", IO_LIMIT, is_ready).unwrap();
+    }
 }

@@ -91,20 +91,26 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
     let fencing = match request.intent {
         Intent::Resume => Fencing::Optional,
         // Only gateways state a tenure. Other clients rely on an attach to report that a volume is unavailable.
-        Intent::Open { .. } if attach.terms.tenure.is_some() => gateway_fencing(state, &attach),
+        Intent::Open { .. } if attach.terms.tenure.is_some() => {
+            gateway_fencing(state, &attach, &request.claim.ended)
+        }
         Intent::Open { .. } | Intent::ReadSnapshot(_) | Intent::RollBack(_) => Fencing::Required,
     };
     let command = Box::new(command(state, &request.intent, attach)?);
     Ok(Decision::Propose { command, liveness, fencing })
 }
 
-/// Waives the wait if every earlier writer has detached itself, is gone, or is already fenced on all segments.
-fn gateway_fencing(state: &State, attach: &Attach) -> Fencing {
+/// Waives the wait if every earlier writer has detached itself, is one of the `ended` processes, or is already fenced on
+/// all segments.
+fn gateway_fencing(state: &State, attach: &Attach, ended: &[String]) -> Fencing {
     let volume = keys::labelled(state, &attach.volume).and_then(|id| state.volumes.get(&id));
     let Some(volume) = volume else { return Fencing::Required };
-    let gone = attach.terms.replaces.as_deref().unwrap_or_default();
+    // Silence is not enough: a paused holder could wake, and read stale data under its lease.
+    let has_ended = |row: &AttachmentRow| {
+        row.process.as_ref().is_some_and(|process| ended.contains(&process.key))
+    };
     let is_rival = |row: &AttachmentRow| {
-        conflict(row, attach.mode, attach.terms.excludes_writers) && !gone.contains(&row.session)
+        conflict(row, attach.mode, attach.terms.excludes_writers) && !has_ended(row)
     };
     // A further shared writer does not raise the token, so a take-over could end one that this decision has missed.
     let may_miss_rival = attach.take_over && !volume.exclusive_last;
@@ -116,11 +122,7 @@ fn gateway_fencing(state: &State, attach: &Attach) -> Fencing {
     let is_acknowledged = state
         .segments_of(volume.id, 0)
         .all(|record| record.active.is_some_and(|(_, acked)| acked == volume.token));
-    // A gateway learns a tenure that is a token only after the earlier writers have stopped. The destination of a
-    // handover learns its tenure, which exceeds every token, before that.
-    let is_last_writer =
-        attach.terms.tenure == Some(volume.tenure) && (1..=volume.token.0).contains(&volume.tenure);
-    if is_acknowledged || is_last_writer {
+    if is_acknowledged {
         Fencing::OptionalUpTo(Token(volume.token.0 + 1))
     } else {
         Fencing::Required

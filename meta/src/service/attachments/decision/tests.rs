@@ -201,10 +201,18 @@ fn a_gateway_waits_for_all_segments_only_if_an_earlier_writer_may_be_running() {
     let beside_running =
         AttachRequest { running_processes: vec!["first".into()], ..gateway("second", 1, "") };
     assert_eq!(leader.fencing(&beside_running), Fencing::Required);
+    leader.advance(60);
+    let mut beside_silent = gateway("second", 1, "");
+    beside_silent.process.as_mut().unwrap().scope = "another container".into();
+    assert_eq!(leader.fencing(&beside_silent), Fencing::Required);
 
     let second = leader.attach(&gateway("second", 1, "first"));
     let third = gateway("third", 1, "second");
-    assert_eq!(leader.fencing(&third), Fencing::OptionalUpTo(Token(3)));
+    assert_eq!(
+        leader.fencing(&third),
+        Fencing::Required,
+        "the state does not record how the first ended"
+    );
     leader.world.run(Command::Detach { session: second, force: true }).unwrap();
     assert_eq!(leader.fencing(&third), Fencing::Required);
 
