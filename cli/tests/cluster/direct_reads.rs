@@ -150,13 +150,19 @@ fn a_clone_with_two_ancestors_has_the_device_to_itself() {
     cluster.destage().unwrap();
 
     let clone = open(2);
-    let pass = || {
+    let burst = || {
         // Concurrent reads keep each layer busy on a slow machine too.
         let reads = (0..3).cycle().take(48).map(async |layer| {
             let data = clone.read_at(offset(layer), READ as u32).await.unwrap();
             assert!(data == vec![layer + 1; READ], "wrong bytes in layer {layer}");
         });
         cluster.block_on(join_all(reads));
+    };
+    let pass = || {
+        // The leases lapse between polls, so each poll must first obtain new ones.
+        for _ in 0..10 {
+            burst();
+        }
         let direct = metric(&cluster, Daemon::Chunkserver(0), "tidewater_direct_reads_total");
         if direct >= 100.0 { Ok(()) } else { Err(direct.to_string()) }
     };
