@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs,
+    env, fs, io,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -223,7 +223,7 @@ impl Call<'_> {
             .args(["--pids", &list(&self.servers), "--peak-pids", &list(&self.watched)])
             .arg("--out")
             .arg(out);
-        run(&mut command)?;
+        run(&mut command, &self.servers)?;
         let json = fs::read_to_string(out).with_context(|| out.display().to_string())?;
         parse(&json).with_context(|| out.display().to_string())
     }
@@ -293,19 +293,19 @@ impl Device {
 
     /// Writes incompressible data to the whole range.
     pub(crate) fn fill(&self) -> anyhow::Result<()> {
-        run(self.writer(Writes::LARGE).arg("--refill_buffers=1"))
+        run(self.writer(Writes::LARGE).arg("--refill_buffers=1"), &self.servers)
     }
 
     /// Writes `bytes` in the pattern `writes`.
     pub(crate) fn write(&self, writes: Writes, bytes: u64) -> anyhow::Result<()> {
-        run(self.writer(writes).arg(format!("--io_size={bytes}")))
+        run(self.writer(writes).arg(format!("--io_size={bytes}")), &self.servers)
     }
 
     /// Reads a few random blocks of each chunk, so that servers and clients have cached the chunks' locations.
     pub(crate) fn warm_up_reads(&self) -> anyhow::Result<()> {
         let reads = WARM_UP_READS_PER_CHUNK * self.bytes.div_ceil(CHUNK_BYTES);
         let mut command = self.command(["--rw=randread", "--bs=4k", "--iodepth=32"]);
-        run(command.arg(format!("--io_size={}k", 4 * reads)))
+        run(command.arg(format!("--io_size={}k", 4 * reads)), &self.servers)
     }
 
     pub(crate) fn writer(&self, writes: Writes) -> Command {
@@ -322,15 +322,25 @@ impl Device {
     }
 }
 
-/// Runs a command with standard output discarded, and stops it if this process is interrupted.
-fn run(command: &mut Command) -> anyhow::Result<()> {
+/// Whether a process has exited, even if its parent has not yet reaped it.
+fn has_exited(pid: u32) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with('Z'))
+}
+
+/// Runs a command with standard output discarded. Stops it if this process is interrupted, or if one of `servers`
+/// exits, because a store's client may then wait for ever.
+fn run(command: &mut Command, servers: &[u32]) -> anyhow::Result<()> {
     let mut child = command.stdout(Stdio::null()).process_group(0).spawn()?;
     let ended = wait_until("fio", Duration::MAX, || match child.try_wait() {
         Ok(Some(status)) => Ok(Ok(status)),
-        Ok(None) => Err("still running".to_owned()),
+        Ok(None) => match servers.iter().find(|&&pid| has_exited(pid)) {
+            Some(pid) => Ok(Err(io::Error::other(format!("server process {pid} has exited")))),
+            None => Err("still running".to_owned()),
+        },
         Err(error) => Ok(Err(error)),
     });
-    if ended.is_err() {
+    if !matches!(ended, Ok(Ok(_))) {
         // Send SIGTERM first, so that fio stops its jobs, which are outside the process group.
         for signal in [Signal::TERM, Signal::KILL] {
             // The group may already have exited.
@@ -355,12 +365,14 @@ pub fn limits(parent: &Path, repeat: u32, seconds: Option<u64>) -> anyhow::Resul
     let directory = ScratchDir::create(Some(parent))?;
     let directory = directory.path();
     let out = directory.join("limits.json");
-    run(Command::new(files().join("limits.sh"))
+    let mut command = Command::new(files().join("limits.sh"));
+    command
         .arg(directory)
         .args(["--repeat", &repeat.to_string(), "--tries", "1", "--quiet-wait", "10"])
         .args(["--runtime", &seconds.unwrap_or(0).to_string()])
         .arg("--out")
-        .arg(&out))?;
+        .arg(&out);
+    run(&mut command, &[])?;
     Ok(parse(&fs::read_to_string(&out)?)?)
 }
 
@@ -377,6 +389,16 @@ mod tests {
             "rss_mib":9.0,"peak_mib":{peak},"disk_read":0,"disk_written":26624000,
             "disk_flushes":0,"others":0.25,"time":{{"idle":25.0}},"repeat":0}}"#
         )
+    }
+
+    #[test]
+    fn a_run_fails_when_a_server_exits() {
+        let sleep = |seconds, server| super::run(Command::new("sleep").arg(seconds), &[server]);
+        sleep("0.1", std::process::id()).expect("the server is running");
+        let mut server = Command::new("true").spawn().expect("starts");
+        let error = sleep("30", server.id()).expect_err("the server has exited");
+        assert!(format!("{error:#}").contains("has exited"), "{error:#}");
+        server.wait().expect("reaped");
     }
 
     #[test]

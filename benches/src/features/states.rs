@@ -178,7 +178,8 @@ fn compare(
         let usual = CephSizes::new(bytes, 1, JOURNAL_BYTES);
         let sizes = match cache_bytes {
             Some(cache_bytes) => CephSizes { cache_bytes, ..usual },
-            None => CephSizes { snapshot_bytes: bytes, ..usual },
+            // Ceph may still be freeing the last snapshot's space while a clone fills, and aborts if an OSD is full.
+            None => CephSizes { snapshot_bytes: 3 * bytes, ..usual },
         };
         stores.push(Store::Ceph(Box::new(Ceph::start(scratch.path(), sizes)?)));
     }
@@ -214,6 +215,9 @@ impl Turn<'_, '_> {
         let store = self.store.name();
         let label = format!("{store}, {state}");
         let pids = self.store.pids();
+        if job == READS {
+            self.store.await_no_contention();
+        }
         settle(self.args.settle_max())?;
 
         let mut meter = Meter::start(&pids)?;

@@ -112,11 +112,14 @@ pub(super) fn encryption(cluster: &Cluster, bytes: u64) -> anyhow::Result<()> {
     let key = format!("{directory}/backup.key");
     fs::write(&key, rand::random::<[u8; 32]>())?;
     let rates = |key: &str| {
-        let variables = [
+        let mut variables = vec![
             ("TIDEWATER_ENDPOINT", endpoint.as_str()),
             ("TIDEWATER_BACKUP_REPO", repository.as_str()),
-            ("TIDEWATER_BACKUP_KEY_FILE", key),
         ];
+        // A new repository refuses an empty variable.
+        if !key.is_empty() {
+            variables.push(("TIDEWATER_BACKUP_KEY_FILE", key));
+        }
         let rate = |args: &[&str]| {
             let started = Instant::now();
             tidewater(args, &variables)?;

@@ -1,6 +1,6 @@
 //! The volume and snapshot operations of each store under test.
 
-use std::{path::Path, process::Command};
+use std::{path::Path, process::Command, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use tidewater_launcher::{Cluster, ExportSpec};
@@ -8,6 +8,8 @@ use tidewater_launcher::{Cluster, ExportSpec};
 use crate::{compare::Ceph, features::tidewater, fio::Device, health::check_redundancy};
 
 pub(super) const TIDEWATER: &str = "Tidewater";
+/// A chunkserver counts a volume as a user of its device for up to 5 s after the last request.
+const CONTENTION_WAIT: Duration = Duration::from_secs(6);
 
 pub(super) enum Store<'a> {
     Tidewater(Box<Cluster>),
@@ -42,6 +44,13 @@ impl<'a> Store<'a> {
             cluster.destage()?;
         }
         Ok(())
+    }
+
+    /// Waits until the volumes of earlier steps no longer share the devices, which would limit direct reads.
+    pub(super) fn await_no_contention(&self) {
+        if let Self::Tidewater(_) = self {
+            thread::sleep(CONTENTION_WAIT);
+        }
     }
 
     pub(super) fn name(&self) -> &'static str {
