@@ -35,7 +35,7 @@ help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
-	echo "make test-system  the other cluster tests and the long searches; 20 to 30 minutes, best as root"
+	echo "make test-system  the other cluster tests and the long searches; 30 to 50 minutes, best as root"
 	echo "make lint    formatting, clippy, Rust API compatibility, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
