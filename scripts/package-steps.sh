@@ -228,7 +228,8 @@ check_reboot() {
 upgrade() {
   local service pids writer
   tidewater cluster backup meta.backup
-  echo '# edited' >>$etc/chunkserver.toml
+  # An upgrade must keep edited files, whereas dpkg replaces the others with their new versions.
+  echo '# edited' | tee -a $etc/{chunkserver.toml,*.env}
   sha256sum $etc/{chunkserver.toml,*.env} >conffiles
   pids=$(systemctl show -P MainPID "${services[@]}")
   (until [ -e upgraded ]; do
