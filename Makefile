@@ -119,12 +119,17 @@ test-only: deps-test
 
 # The long searches of the replication protocol. scripts/searches.sh lists the sources that they depend on.
 searches = test(every_history_) | test(through_every_random_history)
+# The tests that neither the quick gate nor the searches include.
+system_tests = not (default() | $(searches) | test(chosen_seeds_))
+# The part of those that scripts/slow-tests.sh runs only after a change of their sources.
+slow_tests = (package(tidewater-jepsen) | package(tidewater-sim) | kind(lib))
 
 test-system: deps-system
 	$(rocksdb)
 	$(if $(ARGS),,scripts/searches.sh '$(searches)')
 	$(if $(ARGS),,cargo test --workspace --locked --no-run --quiet; scripts/upgrade-gate.sh "$(CARGO_TARGET_DIR)/debug/tidewater")
-	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not (default() | $(searches) | test(chosen_seeds_))' $(ARGS)
+	$(if $(ARGS),,scripts/slow-tests.sh '$(system_tests) & $(slow_tests)')
+	exec scripts/test.sh --profile quick --ignore-default-filter -E '$(system_tests)$(if $(ARGS),, & not $(slow_tests))' $(ARGS)
 
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
 test-vm: deps-test

@@ -6,9 +6,11 @@ if ! cargo nextest --version >/dev/null 2>&1; then
   echo "error: the tests need cargo-nextest; run: cargo install --locked cargo-nextest" >&2
   exit 1
 fi
-TIDEWATER_SKIP_LOG=$(mktemp)
-export TIDEWATER_SKIP_LOG
-trap 'rm -f "$TIDEWATER_SKIP_LOG"' EXIT
+if [ -z "${TIDEWATER_SKIP_LOG:-}" ]; then
+  TIDEWATER_SKIP_LOG=$(mktemp)
+  export TIDEWATER_SKIP_LOG
+  trap 'rm -f "$TIDEWATER_SKIP_LOG"' EXIT
+fi
 
 # Clusters wait more than they compute, so more tests run than there are cores.
 status=0

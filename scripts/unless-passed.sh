@@ -6,7 +6,7 @@
 exit_if_passed() {
   description=$1
   record=$2
-  digest=$(find "${@:3}" -regex '.*\.\(rs\|proto\|sh\)' -exec sha256sum {} + | LC_ALL=C sort | sha256sum | cut -d ' ' -f 1)
+  digest=$(find "${@:3}" -regex '.*\.\(rs\|proto\|sh\|py\|toml\|lock\)' -exec sha256sum {} + | LC_ALL=C sort | sha256sum | cut -d ' ' -f 1)
   if grep -qsx "$digest" "$record"; then
     echo "Skipping $description: ${*:3} have not changed since the last pass."
     exit
