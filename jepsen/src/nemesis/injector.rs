@@ -270,6 +270,10 @@ impl<'c, 'a> Injector<'c, 'a> {
                 for (daemon, disk) in self.disks_of(daemons) {
                     rules.extend(harm.rules().into_iter().map(|rule| (daemon, disk.add(rule))));
                 }
+                // A running meta node has its data in memory, so only a start reads its disk.
+                if harm == DiskHarm::ReadError && fault.on == On::Meta {
+                    daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
+                }
             }
             (Harm::Rot(class), _) => {
                 // Restart the process, because it would not reread cached data.

@@ -6,7 +6,7 @@ use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
     history::{CodedOf, DecisionsOf, DirectReadsOf, Event, Managed, Op, Value, read_json},
-    nemesis::{Bite, Nemesis, can_jump},
+    nemesis::{Bite, Nemesis, bites, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
     workload::Workload,
@@ -226,6 +226,19 @@ fn flushed_writes_survive_power_cuts_of_all_servers() {
     let (outcome, _directory) = valid(Workload::Flush, Nemesis::PowerCutAll, 8);
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
     assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "flushed"));
+}
+
+#[test]
+fn meta_nodes_survive_read_errors_during_a_start() {
+    let has_hit: Goal = |events| {
+        let is_read_error = |bite: &&Bite| bite.fault.starts_with("EIO on read at meta");
+        bites(events).iter().filter(is_read_error).any(|bite| bite.hits > 0)
+    };
+    if has(can_mount()) {
+        let (outcome, _directory) =
+            valid_until(Workload::Registers, Nemesis::WrongRows, 8, Some(has_hit));
+        assert!(has_hit(&outcome.events), "{:?}", outcome.bites);
+    }
 }
 
 #[test]
