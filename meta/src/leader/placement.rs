@@ -50,8 +50,8 @@ struct Rebalancer {
     scanned: Option<(Revision, Millis)>,
     /// The first generation of the space forecast that includes the last migration.
     space_generation: u64,
-    /// Whether a server was filling at the last scan.
-    was_filling: bool,
+    /// The generation of the space forecast at the last scan, if a server was filling.
+    filling_generation: Option<u64>,
     /// Whether a filling server had replicas that can move at the last scan.
     wants_space: bool,
     /// The hash of the servers' rows, and when it last changed.
@@ -210,7 +210,8 @@ impl Rebalancer {
         let goals = [(Goal::Spread, steady), (Goal::FreeSpace, steady), (Goal::EvenOut, calm)];
         // The forecast's generation restarts when the planner's interval changes.
         self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
-        let is_filling = !space.filling.is_empty();
+        // A forecast peak that blocks the relief of a filling server may be gone from the next forecast.
+        let filling_generation = (!space.filling.is_empty()).then_some(space.generation);
         let due_at = |time: Millis| goals.iter().filter(move |(_, from)| time >= *from);
         let is_current = self.scanned.is_some_and(|(revision, at)| {
             revision == view.revision()
@@ -218,10 +219,10 @@ impl Rebalancer {
                 && due_at(at).count() == due_at(now).count()
         });
         // The forecast changes without the state, so the search for space repeats until it finds nothing to move.
-        if is_current && is_filling == self.was_filling && !self.wants_space {
+        if is_current && filling_generation == self.filling_generation && !self.wants_space {
             return None;
         }
-        self.was_filling = is_filling;
+        self.filling_generation = filling_generation;
         let due: Vec<_> = due_at(now).map(|&(goal, _)| goal).collect();
         self.scanned = Some((view.revision(), now));
 
