@@ -82,7 +82,10 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     };
     let run = async |cut: Cut| {
         let started = Instant::now();
-        Box::pin(back_up(schedule, pruner, &cut)).await?;
+        if !Box::pin(back_up(schedule, pruner, &cut)).await? {
+            // A delay would age the next search too, and a short policy's snapshot could expire every time.
+            return Ok(Duration::ZERO);
+        }
         // A search during the backup has offered the same cut again, and the next one withdraws it.
         Ok(started.elapsed() + SEARCH_INTERVAL)
     };
@@ -129,7 +132,8 @@ fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Cu
     cuts.into_values().map(keyed).collect()
 }
 
-async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), Failure> {
+/// Returns false if the cut no longer needs a backup by this process.
+async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool, Failure> {
     let cluster = &schedule.cluster;
     let mark = &cut.policy.mark;
     let listed = cut.volumes.len();
@@ -147,7 +151,7 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), 
         Err(error) if error.code == MetaCode::NotFound => None,
         found => found?,
     };
-    let Some(sources) = sources else { return Ok(()) };
+    let Some(sources) = sources else { return Ok(false) };
     // Only its reader keeps a snapshot from expiring until it is recorded as the base of the next backup.
     let record = async |backup: &Backup| {
         let source = &backup.manifest.source;
@@ -174,7 +178,7 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<(), 
         }
         Ok(())
     };
-    Box::pin(Lock::hold(&repository, Access::Backup, false, work)).await
+    Box::pin(Lock::hold(&repository, Access::Backup, false, work)).await.map(|()| true)
 }
 
 /// Returns `None` if another process is backing up the snapshot, or its name has been reused.

@@ -10,7 +10,10 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tidewater_backup::Watcher;
 use tidewater_client::Cluster;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::{
+    sync::Notify,
+    time::{MissedTickBehavior, interval, sleep},
+};
 
 use super::queue::{Pace, Queue};
 use crate::{
@@ -34,6 +37,7 @@ pub(super) async fn serve<T>(
     run: impl AsyncFn(T) -> Result<Duration, Failure>,
 ) {
     let queue = RefCell::new(Queue::new(pace));
+    let offered = Notify::new();
     let run = &run;
     let mut searching = async || -> Infallible {
         let mut ticks = interval(search_interval);
@@ -41,7 +45,10 @@ pub(super) async fn serve<T>(
         loop {
             ticks.tick().await;
             match search().await {
-                Ok(tasks) => queue.borrow_mut().offer(tasks, Instant::now()),
+                Ok(tasks) => {
+                    queue.borrow_mut().offer(tasks, Instant::now());
+                    offered.notify_one();
+                }
                 Err(failure) => {
                     let failure = target::explain(failure, cluster.endpoints()).await;
                     warn(&format!("find the volumes to {action}"), &failure);
@@ -59,6 +66,7 @@ pub(super) async fn serve<T>(
                     let result = result.map_err(|failure| warn(&format!("{action} {key}"), &failure));
                     queue.borrow_mut().finish(&key, result.ok(), Instant::now());
                 }
+                () = offered.notified() => {}
                 () = sleep(TICK) => {}
             }
         }
