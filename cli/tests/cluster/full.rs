@@ -353,6 +353,8 @@ fn a_catalog_without_any_space_serves_reads_and_recovers() {
     let mut nbd = scene.nbd();
     let mut data = chunk(13, 0);
     nbd.write(0, &data, false).expect("written");
+    // Without a slot for this chunk, destaging would wait for one and never write to the catalog.
+    scene.cluster.destage().expect("destaged");
     // Take away the ballast and the space that the catalog has preallocated beyond the ends of its logs.
     disk.fill();
     scene.cluster.pause(ONLY).expect("paused");
