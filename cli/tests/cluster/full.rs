@@ -353,7 +353,8 @@ fn a_catalog_without_any_space_serves_reads_and_recovers() {
     let mut nbd = scene.nbd();
     let mut data = chunk(13, 0);
     nbd.write(0, &data, false).expect("written");
-    // Without a slot for this chunk, destaging would wait for one and never write to the catalog.
+    // Allocate the chunk's slot before the disk fills. Otherwise destaging stalls on that allocation,
+    // and never reaches the catalog write that this test expects to fail.
     scene.cluster.destage().expect("destaged");
     // Take away the ballast and the space that the catalog has preallocated beyond the ends of its logs.
     disk.fill();
