@@ -292,7 +292,10 @@ impl Pieces {
         if is_slow {
             self.share.chunk_wanted(chunk);
         } else if self.is_active() {
-            Run::of_chunk(chunk).ids().for_each(|id| self.remove(id));
+            for id in Run::of_chunk(chunk).ids() {
+                self.remove(id);
+                self.share.piece_placed(id);
+            }
         }
     }
 
@@ -375,6 +378,7 @@ impl Pieces {
     fn insert(&mut self, run: &Run) {
         for id in run.ids() {
             self.cache.insert(id);
+            self.share.piece_placed(id);
             if self.is_active() {
                 // An earlier part of the same request may have evicted the piece.
                 self.dropped.remove(&id);

@@ -86,6 +86,12 @@ impl Share {
         self.pieces.insert(id);
     }
 
+    /// Records that a piece no longer lacks space, because it is resident or its chunk has left the slowest tier. Its ghost would
+    /// otherwise claim that space a second time, and no miss would ever end the claim.
+    pub(super) fn piece_placed(&mut self, id: PieceId) {
+        self.pieces.remove(id);
+    }
+
     /// Records a slow chunk that more space would have put on the fastest tier.
     pub(super) fn chunk_wanted(&mut self, id: ChunkId) {
         self.chunks.insert(id);

@@ -36,6 +36,10 @@ fn model_with(flash: u64, piece_slots: u64) -> Model {
 
 /// Reads a block of volume 1, and completes its fill.
 fn read(model: &mut Model, offset: u64) -> Source {
+    read_and_pause(model, offset, STEP)
+}
+
+fn read_and_pause(model: &mut Model, offset: u64, pause: Duration) -> Source {
     let access = Access { segment: (1, 0), offset, bytes: BLOCK, is_read: true };
     let mut source = Source::Chunk;
     model.policy.access_routed(model.now, &access, &model.chunks, |_, routed| source = routed);
@@ -43,7 +47,7 @@ fn read(model: &mut Model, offset: u64) -> Source {
         run.ids().for_each(|id| model.policy.loaded(id));
     }
     model.policy.take_dropped();
-    model.step(STEP);
+    model.step(pause);
     source
 }
 
@@ -176,6 +180,24 @@ fn a_chunk_is_promoted_once_all_its_pieces_are_in_use() {
         model.wait(2);
     }
     assert_eq!([0, 5].map(|chunk| model.chunks.tier(id(1, chunk))), [Some(0), Some(2)]);
+}
+
+#[test]
+fn a_working_set_that_fits_moves_whole_after_its_pieces_took_the_flash() {
+    for seed in 0..20 {
+        let mut model = model_with(17, 24);
+        // The chunks of a secondary take space first, so pieces are evicted until their share has grown.
+        model.chunks.secondary = Some(2);
+        (0..6).for_each(|chunk| model.put(id(2, chunk), 0));
+        model.wait(1);
+        let mut random = StdRng::seed_from_u64(seed);
+        for _ in 0..5_000 {
+            // The reader is so fast that its misses fill their neighbours too.
+            read_and_pause(&mut model, random.random_range(0..15 * 256) * BLOCK, STEP / 3);
+        }
+        assert_eq!(model.count(1, 0..15, 0), 15, "seed {seed}");
+        assert_eq!(model.policy.reserved(0), 0, "seed {seed}");
+    }
 }
 
 #[test]
