@@ -86,8 +86,9 @@ impl Share {
         self.pieces.insert(id);
     }
 
-    /// Records that a piece no longer lacks space, because it is resident or its chunk has left the slowest tier. Its ghost would
-    /// otherwise claim that space a second time, and no miss would ever end the claim.
+    /// Removes a piece from the ghost list, because the piece is cached again or its chunk has been promoted.
+    ///
+    /// [`slots`](Self::slots) reserves flash for every ghost, so a stale entry would block the promotion of chunks.
     pub(super) fn piece_placed(&mut self, id: PieceId) {
         self.pieces.remove(id);
     }

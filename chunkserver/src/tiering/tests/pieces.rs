@@ -186,13 +186,15 @@ fn a_chunk_is_promoted_once_all_its_pieces_are_in_use() {
 fn a_working_set_that_fits_moves_whole_after_its_pieces_took_the_flash() {
     for seed in 0..20 {
         let mut model = model_with(17, 24);
-        // The chunks of a secondary take space first, so pieces are evicted until their share has grown.
+        // A secondary replica starts with 6 of the 17 flash slots. The 15 MiB working set does not fit into the
+        // other 11, so some of its pieces are evicted and enter the ghost list.
         model.chunks.secondary = Some(2);
         (0..6).for_each(|chunk| model.put(id(2, chunk), 0));
         model.wait(1);
         let mut random = StdRng::seed_from_u64(seed);
         for _ in 0..5_000 {
-            // The reader is so fast that its misses fill their neighbours too.
+            // Reads arrive faster than a background load completes, so each miss also fetches the adjacent pieces.
+            // That brings evicted pieces back to flash without a miss of their own.
             read_and_pause(&mut model, random.random_range(0..15 * 256) * BLOCK, STEP / 3);
         }
         assert_eq!(model.count(1, 0..15, 0), 15, "seed {seed}");
