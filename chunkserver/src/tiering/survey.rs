@@ -74,6 +74,10 @@ impl<T> Lowest<T> {
 pub(super) struct Findings {
     /// Eviction candidates, lowest priority first.
     pub(super) victims: BTreeMap<Pool, VecDeque<ChunkId>>,
+    /// The number of eviction candidates on each tier, including those that `victims` is too short for.
+    pub(super) evictable: [u64; TIERS],
+    /// The number of chunks that are expected to be read in a forecast peak, on any tier.
+    pub(super) due: u64,
     /// Chunks that a rule or a drain requires to move.
     pub(super) required: VecDeque<ChunkId>,
     /// Chunks whose class entitles them to join a pool, highest priority first.
@@ -138,7 +142,11 @@ pub(super) struct Surveyed<'a> {
     pub(super) ranking: Ranking,
     pub(super) is_deferring: bool,
     pub(super) warms_secondaries: bool,
+    pub(super) is_left_to_pieces: IsLeftToPieces<'a>,
 }
+
+/// Whether pieces serve a chunk's readers, so that the chunk stays off the fastest tier.
+type IsLeftToPieces<'a> = &'a dyn Fn(&Volume, ChunkId, Heat) -> bool;
 
 #[derive(Debug, Default)]
 pub(super) struct Survey {
@@ -187,6 +195,7 @@ impl Survey {
                     class,
                     volume,
                     (&state.tiers, state.ranking, now),
+                    state.is_left_to_pieces,
                 );
             }
             spent += SEGMENT_COST + segment.0.len();
@@ -237,6 +246,7 @@ impl Pass {
         class: usize,
         volume: &mut Volume,
         (tiers, ranking, now): (&Tiers, Ranking, Ticks),
+        is_left_to_pieces: IsLeftToPieces<'_>,
     ) {
         let Some(tier) = heat.tier() else {
             self.findings.wants_destage |= heat.age_seconds(now) >= DESTAGE_SECONDS;
@@ -258,14 +268,21 @@ impl Pass {
         }
         let priority = || volume.priority(heat, now, ranking);
         if tier < tiers.slowest() {
+            self.findings.evictable[tier] += 1;
             self.victims.entry(Pool::Tier(tier)).or_default().offer(priority(), id);
             if tier == tiers.fastest() && volume.rule.quota_ratio.is_some() {
                 self.victims.entry(Pool::Quota(id.segment.0)).or_default().offer(priority(), id);
             }
         }
-        let target = tiers.of_class(if volume.is_due(heat, now) { HOT } else { class });
+        let is_due = volume.is_due(heat, now);
+        self.findings.due += u64::from(is_due);
+        let target = tiers.of_class(if is_due { HOT } else { class });
         // A hot chunk that loses the fastest tier may still get the middle one.
         for to in (target..tier).filter(|&to| tiers.0[to].is_some()) {
+            // Chunks that are left to pieces are often the hottest, and would hide the candidates that can be promoted.
+            if to == tiers.fastest() && is_left_to_pieces(volume, id, heat) {
+                continue;
+            }
             let has_quota = to == tiers.fastest() && volume.rule.quota_ratio.is_some();
             let pool = if has_quota { Pool::Quota(id.segment.0) } else { Pool::Tier(to) };
             self.rising.entry(pool).or_default().offer(-priority(), id);

@@ -143,6 +143,11 @@ impl Pieces {
         if self.is_active() { self.share.slots(self.cache.len()) } else { 0 }
     }
 
+    /// See [`Share::set_usable`].
+    pub(super) fn set_usable(&mut self, usable: u64, due: u64) {
+        self.share.set_usable(usable, due);
+    }
+
     pub(super) fn room(&self) -> u64 {
         self.room
     }

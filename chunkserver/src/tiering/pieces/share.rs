@@ -13,6 +13,8 @@ const SLOTS_PER_GHOST: u64 = 8;
 const STEP_SLOTS: f64 = 0.25;
 /// Each side keeps this share, so that a new stream or a new scattered reader finds space at once.
 const SHARE_MIN: f64 = 0.03;
+/// Chunks that are warmed for a forecast peak may take this share. They cause no misses yet, so they cannot earn it.
+const FORECAST_SHARE_MAX: f64 = 0.5;
 
 /// The newest of a sequence of ids.
 #[derive(Debug)]
@@ -50,6 +52,8 @@ pub(super) struct Share {
     chunks: Ghosts<ChunkId>,
     /// The slots to which pieces are entitled.
     target: f64,
+    /// The highest target that leaves chunks their minimum of the usable slots.
+    limit: f64,
     slots: f64,
 }
 
@@ -61,8 +65,19 @@ impl Share {
             pieces: Ghosts::new(ghosts * CHUNK_PIECES as usize),
             chunks: Ghosts::new(ghosts),
             target: slots / 2.0,
+            limit: slots,
             slots,
         }
+    }
+
+    /// Sets the `usable` slots, which the two sides compete for, and the number of chunks that are `due` for a forecast peak.
+    ///
+    /// Other shards, pinned chunks and the reserve for new writes can leave far fewer slots than the tier has. If pieces
+    /// could claim them all, a promotion would find neither a free slot nor a chunk to evict.
+    pub(super) fn set_usable(&mut self, usable: u64, due: u64) {
+        let usable = usable as f64;
+        let for_forecast = (due as f64).min(usable * FORECAST_SHARE_MAX);
+        self.limit = usable - for_forecast.max(usable * SHARE_MIN);
     }
 
     /// The slots that promotions of chunks must leave to pieces, of which `residents` exist. Space that pieces have no use
@@ -73,7 +88,7 @@ impl Share {
             return 0;
         }
         let with_headroom = wanted as f64 / f64::from(CHUNK_PIECES) + self.slots * SHARE_MIN;
-        self.target.min(with_headroom).ceil() as u64
+        self.target.min(self.limit).min(with_headroom).ceil() as u64
     }
 
     pub(super) fn forget_pieces(&mut self, ids: RangeInclusive<PieceId>) {
@@ -103,7 +118,7 @@ impl Share {
         let for_pieces = f64::from(self.pieces.remove(id));
         let for_chunks = f64::from(self.chunks.remove(id.chunk()));
         let least = self.slots * SHARE_MIN;
-        self.target =
-            (self.target + STEP_SLOTS * (for_pieces - for_chunks)).clamp(least, self.slots - least);
+        let most = self.limit.clamp(least, self.slots - least);
+        self.target = (self.target + STEP_SLOTS * (for_pieces - for_chunks)).clamp(least, most);
     }
 }

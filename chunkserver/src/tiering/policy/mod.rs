@@ -432,7 +432,12 @@ impl Policy {
 
     /// Continues the survey. Call it every 25 ms.
     pub fn tick(&mut self, time: Duration, placement: &dyn Placement) {
+        let pieces = self.piece_scope().zip(self.pieces.as_deref());
+        let is_left_to_pieces = |volume: &Volume, id, heat| {
+            pieces.is_some_and(|(scope, pieces)| scope.includes(pieces, volume, id, heat))
+        };
         let mut state = Surveyed {
+            is_left_to_pieces: &is_left_to_pieces,
             ranking: self.ranking(),
             table: &mut self.table,
             volumes: &mut self.volumes,
@@ -459,6 +464,7 @@ impl Policy {
                 self.over_quota.push(id);
             }
         }
+        self.update_piece_limit();
     }
 
     /// Whether requests have triggered promotions.

@@ -23,6 +23,32 @@ fn stays_on(table: &Table, tier: usize, id: ChunkId) -> bool {
     table.get(id).is_some_and(|heat| heat.tier() == Some(tier) && !heat.is(MOVING))
 }
 
+/// Decides which chunks are left to pieces. It borrows nothing, so that a survey can use it while it updates the table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PieceScope {
+    slowest: usize,
+    /// The size of the fastest tier, in chunks.
+    capacity: u64,
+}
+
+impl PieceScope {
+    /// Whether a slow chunk must not be promoted, because it has only scattered readers and pieces serve those.
+    pub(super) fn includes(
+        self,
+        pieces: &Pieces,
+        volume: &Volume,
+        id: ChunkId,
+        heat: Heat,
+    ) -> bool {
+        heat.tier() == Some(self.slowest)
+            && !heat.is(AHEAD)
+            && heat.read_share() >= 1.0
+            && allows_pieces(volume)
+            && !volume.rule.prewarm
+            && pieces.suffice_for(id, self.capacity)
+    }
+}
+
 impl Policy {
     /// Lets pieces use up to `slots` chunk slots of the fastest tier, which also bounds their memory.
     pub(crate) fn enable_pieces(&mut self, slots: u64) {
@@ -56,6 +82,16 @@ impl Policy {
         let can_demote = can_demote && self.is_flash_scarce();
         if let Some(pieces) = &mut self.pieces {
             pieces.set_room(spare, can_demote);
+        }
+    }
+
+    /// Must follow a survey.
+    pub(super) fn update_piece_limit(&mut self) {
+        let fastest = self.tiers.fastest();
+        let usable = self.spare(fastest) + self.found.evictable[fastest];
+        let usable = usable.saturating_sub(self.surveyed_excess[fastest]);
+        if let Some(pieces) = &mut self.pieces {
+            pieces.set_usable(usable, self.found.due);
         }
     }
 
@@ -143,17 +179,19 @@ impl Policy {
         }
     }
 
-    /// Whether a slow chunk must not be promoted, because it has only scattered readers and pieces serve those.
+    /// `None` if the fastest tier can hold every slow chunk, so that no chunk is left to pieces.
+    pub(super) fn piece_scope(&self) -> Option<PieceScope> {
+        let scope = PieceScope { slowest: self.tiers.slowest(), capacity: self.fast_capacity() };
+        self.is_flash_scarce().then_some(scope)
+    }
+
+    /// See [`PieceScope::includes`].
     pub(super) fn is_left_to_pieces(&self, id: ChunkId, heat: Heat) -> bool {
-        heat.tier() == Some(self.tiers.slowest())
-            && !heat.is(AHEAD)
-            && heat.read_share() >= 1.0
-            && self
-                .pieces
-                .as_ref()
-                .is_some_and(|pieces| pieces.suffice_for(id, self.fast_capacity()))
-            && self.uses_pieces(id)
-            && self.volumes.get(&id.segment.0).is_some_and(|own| !own.rule.prewarm)
+        let Some((scope, pieces)) = self.piece_scope().zip(self.pieces.as_deref()) else {
+            return false;
+        };
+        let volume = self.volumes.get(&id.segment.0);
+        volume.is_some_and(|volume| scope.includes(pieces, volume, id, heat))
     }
 
     /// The spare slots of a tier that promotions must leave to pieces.

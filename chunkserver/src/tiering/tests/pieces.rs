@@ -121,6 +121,52 @@ fn flash_goes_to_the_side_whose_misses_it_would_prevent() {
     assert!((1..12).contains(&model.policy.reserved(0)), "{}", model.policy.reserved(0));
 }
 
+/// Reads more scattered blocks of volume 1 than the flash can hold, so that pieces claim all that they may.
+fn crowd_flash(model: &mut Model, random: &mut StdRng, reads: usize) {
+    for _ in 0..reads {
+        let piece = random.random_range(0..1_000) * 16 + random.random_range(0..2);
+        read(model, piece * PIECE);
+    }
+}
+
+#[test]
+fn a_stream_gets_flash_beside_pieces_on_a_partly_usable_device() {
+    // Other shards, the reserve for new writes or pinned chunks take half of the device.
+    for (flash, pinned) in [(100, 0), (200, 100)] {
+        let mut model = model_with(flash, 200);
+        model.policy.add_segment((3, 0));
+        model.rule(3, Rule { pin: Some(0), ..Rule::default() });
+        (0..pinned).for_each(|chunk| model.put(id(3, chunk), 0));
+        crowd_flash(&mut model, &mut StdRng::seed_from_u64(1), 10_000);
+        let hits = (0..400).filter(|part| model.access(2, part * 4 * PIECE, 4 * PIECE, true));
+        let hits = hits.count();
+        assert!(hits > 300, "{hits} of 400 reads hit, with {pinned} pinned chunks");
+    }
+}
+
+#[test]
+fn a_forecast_peak_takes_up_to_half_of_the_flash_from_pieces() {
+    for (working_set, warmed) in [(20, 20), (80, 50)] {
+        let mut model = model_with(100, 100);
+        let mut random = StdRng::seed_from_u64(1);
+        for _ in 0..4 {
+            model.heat(&[2], 0..working_set, 2);
+            model.wait(30);
+        }
+        crowd_flash(&mut model, &mut random, 10_000);
+        assert!(model.count(2, 0..working_set, 0) < 10);
+
+        model.rule(2, Rule { prewarm: true, ..Rule::default() });
+        crowd_flash(&mut model, &mut random, 1_000);
+        assert_eq!(model.count(2, 0..working_set, 0), warmed);
+        assert!(model.policy.piece_room() <= 100 - warmed as u64);
+
+        model.rule(2, Rule::default());
+        crowd_flash(&mut model, &mut random, 10_000);
+        assert!(model.policy.reserved(0) > 90, "{}", model.policy.reserved(0));
+    }
+}
+
 #[test]
 fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
     let mut model = model();
