@@ -74,9 +74,9 @@ impl<T> Lowest<T> {
 pub(super) struct Findings {
     /// Eviction candidates, lowest priority first.
     pub(super) victims: BTreeMap<Pool, VecDeque<ChunkId>>,
-    /// The number of eviction candidates on each tier, including those that `victims` is too short for.
+    /// The total number of evictable chunks on each tier. `victims` lists at most [`LIST_MAX`] of them.
     pub(super) evictable: [u64; TIERS],
-    /// The number of chunks that are expected to be read in a forecast peak, on any tier.
+    /// The combined working set, in chunks, of the volumes that are being prewarmed.
     pub(super) due: u64,
     /// Chunks that a rule or a drain requires to move.
     pub(super) required: VecDeque<ChunkId>,
@@ -145,7 +145,7 @@ pub(super) struct Surveyed<'a> {
     pub(super) is_left_to_pieces: IsLeftToPieces<'a>,
 }
 
-/// Whether pieces serve a chunk's readers, so that the chunk stays off the fastest tier.
+/// Returns true if a chunk is cached as 64 KiB pieces instead of being promoted whole.
 type IsLeftToPieces<'a> = &'a dyn Fn(&Volume, ChunkId, Heat) -> bool;
 
 #[derive(Debug, Default)]
@@ -279,7 +279,8 @@ impl Pass {
         let target = tiers.of_class(if is_due { HOT } else { class });
         // A hot chunk that loses the fastest tier may still get the middle one.
         for to in (target..tier).filter(|&to| tiers.0[to].is_some()) {
-            // Chunks that are left to pieces are often the hottest, and would hide the candidates that can be promoted.
+            // Skip chunks that are cached as pieces. They would sort first and be rejected, and repeated
+            // rejections make the policy discard the rest of the list.
             if to == tiers.fastest() && is_left_to_pieces(volume, id, heat) {
                 continue;
             }

@@ -13,7 +13,8 @@ const SLOTS_PER_GHOST: u64 = 8;
 const STEP_SLOTS: f64 = 0.25;
 /// Each side keeps this share, so that a new stream or a new scattered reader finds space at once.
 const SHARE_MIN: f64 = 0.03;
-/// Chunks that are warmed for a forecast peak may take this share. They cause no misses yet, so they cannot earn it.
+/// The largest fraction of the usable flash that is set aside for prewarming. The split normally follows cache misses,
+/// but a volume has none before its forecast peak begins.
 const FORECAST_SHARE_MAX: f64 = 0.5;
 
 /// The newest of a sequence of ids.
@@ -52,7 +53,7 @@ pub(super) struct Share {
     chunks: Ghosts<ChunkId>,
     /// The slots to which pieces are entitled.
     target: f64,
-    /// The highest target that leaves chunks their minimum of the usable slots.
+    /// Upper bound on the slots for pieces, so that some flash always remains for whole chunks.
     limit: f64,
     slots: f64,
 }
@@ -70,7 +71,8 @@ impl Share {
         }
     }
 
-    /// Sets the `usable` slots, which the two sides compete for, and the number of chunks that are `due` for a forecast peak.
+    /// Updates the upper bound on the slots for pieces. `usable` is the number of flash slots that pieces and whole chunks
+    /// share, and `due` is the number of chunks to prewarm.
     ///
     /// Other shards, pinned chunks and the reserve for new writes can leave far fewer slots than the tier has. If pieces
     /// could claim them all, a promotion would find neither a free slot nor a chunk to evict.

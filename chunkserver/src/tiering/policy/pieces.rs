@@ -23,7 +23,9 @@ fn stays_on(table: &Table, tier: usize, id: ChunkId) -> bool {
     table.get(id).is_some_and(|heat| heat.tier() == Some(tier) && !heat.is(MOVING))
 }
 
-/// Decides which chunks are left to pieces. It borrows nothing, so that a survey can use it while it updates the table.
+/// Decides whether a chunk is cached as pieces or promoted whole.
+///
+/// This is separate from [`Policy`] because the survey needs the decision while it mutably borrows the chunk table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PieceScope {
     slowest: usize,
@@ -85,7 +87,7 @@ impl Policy {
         }
     }
 
-    /// Must follow a survey.
+    /// Recomputes the maximum flash for pieces from the survey's chunk counts. Call it when a survey completes.
     pub(super) fn update_piece_limit(&mut self) {
         let fastest = self.tiers.fastest();
         let usable = self.spare(fastest) + self.found.evictable[fastest];

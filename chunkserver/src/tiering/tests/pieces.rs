@@ -121,7 +121,7 @@ fn flash_goes_to_the_side_whose_misses_it_would_prevent() {
     assert!((1..12).contains(&model.policy.reserved(0)), "{}", model.policy.reserved(0));
 }
 
-/// Reads more scattered blocks of volume 1 than the flash can hold, so that pieces claim all that they may.
+/// Issues random reads to volume 1 over a working set larger than the flash, so that the piece cache grows to its limit.
 fn crowd_flash(model: &mut Model, random: &mut StdRng, reads: usize) {
     for _ in 0..reads {
         let piece = random.random_range(0..1_000) * 16 + random.random_range(0..2);
@@ -131,7 +131,8 @@ fn crowd_flash(model: &mut Model, random: &mut StdRng, reads: usize) {
 
 #[test]
 fn a_stream_gets_flash_beside_pieces_on_a_partly_usable_device() {
-    // Other shards, the reserve for new writes or pinned chunks take half of the device.
+    // Only 100 of the device's 200 slots are usable. The first case models other shards or the write reserve
+    // taking the rest, and the second pins 100 chunks.
     for (flash, pinned) in [(100, 0), (200, 100)] {
         let mut model = model_with(flash, 200);
         model.policy.add_segment((3, 0));
