@@ -12,7 +12,7 @@ use tidewater_proto::{
     peer::Past,
 };
 
-use super::{BlockRepair, Census, Checkpoint, ChunkCounts, RepairOutcome, Staged};
+use super::{BlockRepair, Census, Checkpoint, ChunkCounts, Progress, RepairOutcome, Staged};
 use crate::store::{
     catalog::{Batch, CatalogError},
     device::{DeviceError, Reclaim},
@@ -183,6 +183,11 @@ pub(crate) enum Report {
     },
     /// Replica, chunk and tag of each image that is now durable, and the new rows.
     ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),
+    /// A mover has begun or finished reading a chunk that it promotes.
+    Promoting {
+        tag: u64,
+        progress: Progress,
+    },
     /// A mover has copied a chunk.
     Staged(Staged),
     /// A mover has abandoned a move.

@@ -50,7 +50,7 @@ pub(crate) use device_failure::{Checkpoint, ChunkCounts};
 pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report, Round};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
-pub(crate) use moves::{Buffer, Move, Mover, Staged, Staging};
+pub(crate) use moves::{Buffer, Move, Mover, Progress, Staged, Staging};
 pub(crate) use plan::hdd_time;
 use plan::{NVME, Plan, plan};
 use shortage::Shortage;

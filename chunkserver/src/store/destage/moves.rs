@@ -4,7 +4,8 @@
 //! the catalog row if the block checksums are still the same, and frees the old slot. No row refers to the new slot
 //! before the switch, so a crash leaves the chunk complete in exactly one place.
 //!
-//! A promotion serves reads from its buffer until the switch, and [keeps](Device::keep) the old slot.
+//! A promotion reports its [`Progress`], so that the shard can serve reads from the promotion's buffer until the switch.
+//! It [keeps](Device::keep) the old slot.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,6 +53,14 @@ pub(crate) struct Staged {
     sums: Vec<Option<u64>>,
 }
 
+/// How far a promotion has come in reading its chunk.
+#[derive(Debug)]
+pub(crate) enum Progress {
+    /// The source device is reading the chunk in a single operation.
+    Reading,
+    Buffered(Buffer),
+}
+
 /// The verified contents of a chunk that is being promoted.
 #[derive(Debug)]
 pub(crate) struct Buffer {
@@ -80,7 +89,6 @@ impl Buffer {
 pub(crate) struct Staging {
     slots: Mutex<BTreeMap<u64, Place>>,
     next: AtomicU64,
-    buffers: Mutex<BTreeMap<(ReplicaId, u32), Arc<Buffer>>>,
     /// Read-locked while a move holds an extra slot that is not in `slots`.
     unlisted: RwLock<()>,
 }
@@ -93,19 +101,6 @@ impl Staging {
             store.release(place);
         }
         paused
-    }
-
-    pub(crate) fn buffer(&self, replica: ReplicaId, chunk: u32) -> Option<Arc<Buffer>> {
-        self.buffers().get(&(replica, chunk)).cloned()
-    }
-
-    /// Must follow the end of every move.
-    pub(crate) fn drop_buffer(&self, ended: Move) {
-        self.buffers().remove(&(ended.replica, ended.chunk));
-    }
-
-    fn buffers(&self) -> MutexGuard<'_, BTreeMap<(ReplicaId, u32), Arc<Buffer>>> {
-        self.buffers.lock().expect("lock is not poisoned")
     }
 
     /// Lists the slot of a durable copy. The caller [holds](Self::hold) the staging area.
@@ -133,11 +128,42 @@ impl Move {
     }
 }
 
+/// A move whose chunk and target device have been looked up.
+#[derive(Debug)]
+struct Resolved {
+    request: Move,
+    row: ChunkRow,
+    target: u16,
+    is_promotion: bool,
+}
+
+/// The next step of a move.
+#[derive(Debug)]
+enum Step {
+    Resolve(Move),
+    Read(Resolved),
+    /// Writes `data` at `offset` of a new slot.
+    Write {
+        resolved: Resolved,
+        offset: u64,
+        data: Bytes,
+    },
+}
+
+impl Step {
+    fn request(&self) -> Move {
+        match self {
+            Self::Resolve(request) => *request,
+            Self::Read(resolved) | Self::Write { resolved, .. } => resolved.request,
+        }
+    }
+}
+
 /// A worker that copies chunks between devices, so that the destager never waits for a move's I/O.
 #[derive(Debug)]
 pub(crate) struct Mover {
     store: Arc<Store>,
-    jobs: VecDeque<Move>,
+    steps: VecDeque<Step>,
 }
 
 impl Worker for Mover {
@@ -149,58 +175,87 @@ impl Worker for Mover {
     }
 
     fn take(&mut self, job: Move) {
-        self.jobs.push_back(job);
+        self.steps.push_back(Step::Resolve(job));
     }
 
     fn step(&mut self) -> Option<Report> {
-        let request = self.jobs.pop_front()?;
-        match self.stage(request) {
-            Ok(Some(staged)) => return Some(Report::Staged(staged)),
-            Ok(None) => {}
-            // The shard notices a failed device when it polls, and the scrub finds unreadable data.
-            Err(error) => tracing::debug!(?request, %error, "abandoned a tier move"),
+        loop {
+            let step = self.steps.pop_front()?;
+            let request = step.request();
+            let outcome = match step {
+                Step::Resolve(request) => self.resolve(request),
+                Step::Read(resolved) => self.read(resolved),
+                Step::Write { resolved, offset, data } => {
+                    self.write(resolved, offset, data).map(Some)
+                }
+            };
+            match outcome {
+                Ok(Some(report)) => return Some(report),
+                Ok(None) => {}
+                // The shard notices a failed device when it polls, and the scrub finds unreadable data.
+                Err(error) => {
+                    tracing::debug!(?request, %error, "abandoned a tier move");
+                    return Some(Report::NotMoved { tag: request.tag });
+                }
+            }
         }
-        Some(Report::NotMoved { tag: request.tag })
     }
 }
 
 impl Mover {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        Self { store, jobs: VecDeque::new() }
+        Self { store, steps: VecDeque::new() }
     }
 
-    fn stage(&self, request: Move) -> Result<Option<Staged>, Fault> {
+    /// Looks up the chunk and its target. If the target has a kept copy, the move needs no further step.
+    fn resolve(&mut self, request: Move) -> Result<Option<Report>, Fault> {
         let store = &*self.store;
-        let Some(row) = resolve(store, request.replica, request.chunk)? else { return Ok(None) };
-        let Some(from) = row.place else { return Ok(None) };
-        let Some(device) = request.target(store, from.device) else { return Ok(None) };
-        let key = (request.replica, request.chunk);
-        let place = |slot| Place { device: device.id, slot };
-        let holding = store.staging.hold();
-        if let Some(slot) = device.take_kept(key, &row) {
-            return Ok(Some(store.staging.list(request, place(slot), row)));
+        let tag = request.tag;
+        let abandoned = Ok(Some(Report::NotMoved { tag }));
+        let Some(row) = resolve(store, request.replica, request.chunk)? else { return abandoned };
+        let Some(from) = row.place else { return abandoned };
+        let Some(device) = request.target(store, from.device) else { return abandoned };
+        let _holding = store.staging.hold();
+        if let Some(slot) = device.take_kept((request.replica, request.chunk), &row) {
+            let place = Place { device: device.id, slot };
+            return Ok(Some(Report::Staged(store.staging.list(request, place, row))));
         }
-        drop(holding);
-        let Some((offset, data)) = self.read(&row)? else { return Ok(None) };
-        if device.tier < store.named_device(from.device)?.tier {
-            let buffer = Buffer { row: (&row).into(), offset, data: data.clone() };
-            store.staging.buffers().insert(key, Arc::new(buffer));
-        }
+        let is_promotion = device.tier < store.named_device(from.device)?.tier;
+        // Each run of blocks in a mixed slot costs another seek, which a client's read should not wait for.
+        let is_worth_awaiting = is_promotion && row.away.is_empty();
+        let resolved = Resolved { request, row, target: device.id, is_promotion };
+        self.steps.push_front(Step::Read(resolved));
+        Ok(is_worth_awaiting.then_some(Report::Promoting { tag, progress: Progress::Reading }))
+    }
+
+    /// Reads the span from the first to the last written block. Abandons the move if a block is corrupt or is being
+    /// overwritten.
+    fn read(&mut self, resolved: Resolved) -> Result<Option<Report>, Fault> {
+        let tag = resolved.request.tag;
+        let row = &resolved.row;
+        let first = row.sums.iter().position(Option::is_some).unwrap_or(0);
+        let last = row.sums.iter().rposition(Option::is_some).unwrap_or(0);
+        let data = read_span(&self.store, row, first..last + 1, Device::read_background)?;
+        let Some(data) = data else { return Ok(Some(Report::NotMoved { tag })) };
+        let offset = first as u64 * BLOCK_BYTES;
+        let report = resolved.is_promotion.then(|| {
+            let buffer = Buffer { row: row.into(), offset, data: data.clone() };
+            Report::Promoting { tag, progress: Progress::Buffered(buffer) }
+        });
+        self.steps.push_front(Step::Write { resolved, offset, data });
+        Ok(report)
+    }
+
+    fn write(&self, resolved: Resolved, offset: u64, data: Bytes) -> Result<Report, Fault> {
+        let store = &*self.store;
+        let device = store.named_device(resolved.target)?;
         let _holding = store.staging.hold();
         let _writing = device.begin_writes()?;
         let slot = device.allocate()?;
         let written = device.write_background(slot, offset, &[data]).and_then(|()| device.sync());
         written.inspect_err(|_| device.release(slot))?;
-        Ok(Some(store.staging.list(request, place(slot), row)))
-    }
-
-    /// Returns the offset and data of the span from the first to the last written block, or `None` if a block is
-    /// corrupt or is being overwritten.
-    fn read(&self, row: &ChunkRow) -> Result<Option<(u64, Bytes)>, Fault> {
-        let first = row.sums.iter().position(Option::is_some).unwrap_or(0);
-        let last = row.sums.iter().rposition(Option::is_some).unwrap_or(0);
-        let data = read_span(&self.store, row, first..last + 1, Device::read_background)?;
-        Ok(data.map(|data| (first as u64 * BLOCK_BYTES, data)))
+        let place = Place { device: device.id, slot };
+        Ok(Report::Staged(store.staging.list(resolved.request, place, resolved.row)))
     }
 }
 

@@ -47,6 +47,7 @@ impl ShardStore {
                     }
                 }
             }
+            Report::Promoting { tag, progress } => self.moves.progressed(tag, progress),
             Report::Staged(copy) => self.destaging.give(Job::Switch(vec![copy])),
             Report::NotMoved { tag } => self.moves.finish(tag, false),
             Report::Switched { outcomes, changed, .. } => {

@@ -183,6 +183,7 @@ impl Destaging {
                 }
             }
             Report::CopyBegun { .. }
+            | Report::Promoting { .. }
             | Report::Staged(_)
             | Report::NotMoved { .. }
             | Report::Repaired { .. }

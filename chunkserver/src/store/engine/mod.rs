@@ -356,5 +356,17 @@ mod test_hooks {
         pub(crate) fn stage_moves(&mut self) {
             self.moves.turn(&self.inbox);
         }
+
+        /// Handles only the oldest report of a mover, as if its thread had come no further.
+        pub(crate) fn handle_mover_report(&mut self) {
+            let mut reports = self.inbox.drain();
+            let Some(Report::Destage(report)) = reports.pop_front() else {
+                unreachable!("only a mover has run")
+            };
+            for later in reports {
+                self.inbox.push(later);
+            }
+            self.destaged(report, &mut Vec::new());
+        }
     }
 }

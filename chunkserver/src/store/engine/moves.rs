@@ -7,12 +7,19 @@ use tidewater_proto::ids::ReplicaId;
 use super::{Contents, Destaging, Report};
 use crate::store::{
     Store, Tier,
-    destage::{Buffer, Move, Mover},
+    destage::{Buffer, Move, Mover, Progress},
     executor::{Inbox, WorkerPool},
 };
 
 /// Most tier moves in flight per shard. Each uses a thread and up to 1 MiB of memory.
 pub const MOVES_MAX: usize = 8;
+
+#[derive(Debug)]
+struct InFlight {
+    request: Move,
+    /// `None` unless the move is a promotion that has reported.
+    progress: Option<Progress>,
+}
 
 /// A shard's movers and its moves in flight.
 #[derive(Debug)]
@@ -20,7 +27,7 @@ pub(crate) struct Moves {
     store: Arc<Store>,
     /// `None` on a server with one device.
     movers: Option<WorkerPool<Mover>>,
-    moving: Vec<Move>,
+    moving: Vec<InFlight>,
     finished: Vec<(u64, bool)>,
 }
 
@@ -62,20 +69,26 @@ impl Moves {
             |other: &Move| other.tag == tag || (other.replica, other.chunk) == (replica, chunk);
         let can_start = !destaging.has_failed()
             && self.moving.len() < MOVES_MAX
-            && !self.moving.iter().any(conflicts)
+            && !self.moving.iter().any(|other| conflicts(&other.request))
             && contents.replicas().get(&replica).is_some_and(|state| !state.transfer.is_active())
             && contents
                 .device_id(replica, chunk)
                 .is_some_and(|from| request.target(&self.store, from).is_some());
         let Some(movers) = self.movers.as_mut().filter(|_| can_start) else { return false };
         movers.give(request);
-        self.moving.push(request);
+        self.moving.push(InFlight { request, progress: None });
         true
     }
 
+    pub(super) fn progressed(&mut self, tag: u64, progress: Progress) {
+        if let Some(moving) = self.moving.iter_mut().find(|moving| moving.request.tag == tag) {
+            moving.progress = Some(progress);
+        }
+    }
+
     pub(super) fn finish(&mut self, tag: u64, moved: bool) {
-        if let Some(index) = self.moving.iter().position(|request| request.tag == tag) {
-            self.store.staging.drop_buffer(self.moving.swap_remove(index));
+        if let Some(index) = self.moving.iter().position(|moving| moving.request.tag == tag) {
+            self.moving.swap_remove(index);
             self.finished.push((tag, moved));
         }
     }
@@ -86,10 +99,22 @@ impl Moves {
         std::mem::take(&mut self.finished)
     }
 
+    fn progress(&self, replica: ReplicaId, chunk: u32) -> Option<&Progress> {
+        let is_of_chunk = |request: Move| (request.replica, request.chunk) == (replica, chunk);
+        self.moving.iter().find(|moving| is_of_chunk(moving.request))?.progress.as_ref()
+    }
+
     /// The buffer of the chunk's promotion, once it has read the chunk.
-    pub(super) fn buffer(&self, replica: ReplicaId, chunk: u32) -> Option<Arc<Buffer>> {
-        let is_moving = self.moving.iter().any(|m| (m.replica, m.chunk) == (replica, chunk));
-        is_moving.then(|| self.store.staging.buffer(replica, chunk))?
+    pub(super) fn buffer(&self, replica: ReplicaId, chunk: u32) -> Option<&Buffer> {
+        match self.progress(replica, chunk)? {
+            Progress::Reading => None,
+            Progress::Buffered(buffer) => Some(buffer),
+        }
+    }
+
+    /// Whether a promotion is reading the chunk, so that a client's read can wait for its buffer.
+    pub(crate) fn is_reading(&self, replica: ReplicaId, chunk: u32) -> bool {
+        matches!(self.progress(replica, chunk), Some(Progress::Reading))
     }
 
     /// Whether a promotion has read the chunk, and serves its reads from memory.
@@ -99,6 +124,6 @@ impl Moves {
 
     /// Reports every move in flight as abandoned.
     pub(super) fn abandon(&mut self) {
-        self.finished.extend(self.moving.drain(..).map(|request| (request.tag, false)));
+        self.finished.extend(self.moving.drain(..).map(|moving| (moving.request.tag, false)));
     }
 }

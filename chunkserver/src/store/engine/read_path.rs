@@ -196,8 +196,10 @@ impl ReadHandler<'_> {
         out.push(Completion::Read { tag, result });
     }
 
-    /// Retries the reads that found a newer chunk version than the in-memory index had.
+    /// Retries the reads that found a newer chunk version than the in-memory index had, and resumes those that waited for a
+    /// promotion.
     pub(super) fn retry_parked(&mut self, out: &mut Vec<Completion>) {
+        self.reads.resume_joined(self.contents, self.moves);
         for id in self.reads.parked() {
             self.conclude(id, out);
         }

@@ -32,7 +32,7 @@ use crate::store::{
         cache::Cache,
         fetcher::Fetcher,
         locator::{Located, Locator, Lookup},
-        reader::{Found, Job, Reader, Report, Run},
+        reader::{Found, Job, Reader, Report, Run, Runs},
         row::CachedRow,
     },
 };
@@ -77,6 +77,8 @@ pub(crate) struct Reads {
     priority_readers: Option<WorkerPool<Reader>>,
     has_priority: bool,
     pub(crate) pieces: Pieces,
+    /// Jobs that wait for the buffer of a promotion that is reading their chunk.
+    joined: Vec<Job>,
     /// A parked read waits for a copy to be destaged.
     wants_round: bool,
     inbox: Arc<Inbox<super::Report>>,
@@ -124,6 +126,7 @@ impl Reads {
             priority_readers: is_limited.then(priority).transpose()?,
             has_priority: false,
             pieces: Pieces::start(store, shard, inbox)?,
+            joined: Vec::new(),
             wants_round: false,
             inbox: inbox.clone(),
         })
@@ -258,11 +261,7 @@ impl Reads {
                 continue;
             }
             // The sources follow in order of cost. A chunk that is moving between tiers is already in memory.
-            let buffer = moves.buffer(job.replica, job.chunk).filter(|_| uses_cache);
-            if let Some(buffer) = buffer
-                && let Some(changed) = contents.changed(job.replica, job.chunk)
-                && let Some(runs) = buffer.read(changed, &job.blocks)
-            {
+            if uses_cache && let Some(runs) = read_buffer(contents, moves, &job) {
                 self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
                 continue;
             }
@@ -281,6 +280,15 @@ impl Reads {
                 continue;
             }
             let is_slow = device.is_some_and(|id| contents.is_slow(id));
+            // A second operation would queue behind the promotion's, and then seek back for the same bytes.
+            if is_slow
+                && uses_cache
+                && job.plan.is_none()
+                && moves.is_reading(job.replica, job.chunk)
+            {
+                self.joined.push(job);
+                continue;
+            }
             let row = (!is_slow).then(|| self.row(contents, job.replica, job.chunk)).flatten();
             let begun = match row {
                 Some(row) => self.fetcher.begin(job, row),
@@ -307,6 +315,19 @@ impl Reads {
                 self.inbox.push(report.into());
             } else {
                 self.give(device, job);
+            }
+        }
+    }
+
+    /// Serves the jobs whose promotion has finished reading. If its buffer is missing or out of date, a job reads the device.
+    pub(super) fn resume_joined(&mut self, contents: &Contents, moves: &Moves) {
+        for job in std::mem::take(&mut self.joined) {
+            if moves.is_reading(job.replica, job.chunk) {
+                self.joined.push(job);
+            } else if let Some(runs) = read_buffer(contents, moves, &job) {
+                self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
+            } else {
+                self.give(contents.device_id(job.replica, job.chunk), job);
             }
         }
     }
@@ -596,6 +617,17 @@ impl Reads {
     pub(crate) fn bytes_being_read(&self) -> u64 {
         self.pending.values().map(|reading| reading.extent.len()).sum()
     }
+}
+
+/// A job's blocks from the buffer of its chunk's promotion, if that holds the current version.
+fn read_buffer(contents: &Contents, moves: &Moves, job: &Job) -> Option<Runs> {
+    let buffer = moves.buffer(job.replica, job.chunk)?;
+    let changed = contents.changed(job.replica, job.chunk)?;
+    // A round may have ended while the job waited. Its partial sectors must not be laid over the newer blocks.
+    if job.exactly.is_some_and(|exactly| exactly != changed) {
+        return None;
+    }
+    buffer.read(changed, &job.blocks)
 }
 
 /// The segment of a chunk that is on a slow device. Only such chunks have pieces.

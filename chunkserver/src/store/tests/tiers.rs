@@ -11,7 +11,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    driver::{Driver, Op, SEGMENT, World},
+    driver::{Driver, Op, SEGMENT, World, read},
     real::{durable, entry, wait},
 };
 use crate::store::{
@@ -143,11 +143,56 @@ fn promotion_serves_reads_before_its_switch() {
     assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
     assert!(!driver.store.moves.is_buffered(ONE, 0));
     driver.store.stage_moves();
+    driver.store.handle_mover_report();
+    driver.store.handle_mover_report();
     assert!(driver.store.moves.is_buffered(ONE, 0));
     let before = operations(&driver)[1];
     assert_intact(&mut driver);
     assert_eq!(operations(&driver)[1], before, "the read went to the slow device");
     assert!(finish(&mut driver) && !driver.store.moves.is_buffered(ONE, 0));
+}
+
+/// Starts a promotion of the first chunk, of which the shard only knows that it is being read.
+fn begin_promotion(driver: &mut Driver) {
+    assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
+    driver.store.stage_moves();
+    driver.store.handle_mover_report();
+    assert!(driver.store.moves.is_reading(ONE, 0));
+}
+
+#[test]
+fn a_read_waits_for_the_promotion_that_is_reading_its_chunk() {
+    let (_world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    begin_promotion(&mut driver);
+    let before = operations(&driver)[1];
+    assert_eq!(read(&mut driver.store, ONE, 4096, 4096), [1; 4096]);
+    assert_eq!(operations(&driver)[1], before, "the read went to the slow device");
+    assert!(finish(&mut driver));
+}
+
+#[test]
+fn a_read_uses_the_device_if_the_awaited_promotion_fails() {
+    let (world, mut driver) = two_tiers(16);
+    write(&mut driver, 1, 3);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    // The corrupt block fails the promotion, but is not the one that is read.
+    world.second.as_ref().expect("two devices").flip("slots", CHUNK_BYTES + 3 * 4096, 0);
+    begin_promotion(&mut driver);
+    assert_eq!(read(&mut driver.store, ONE, 4096, 4096), [1; 4096]);
+    assert!(!finish(&mut driver));
+}
+
+#[test]
+fn a_read_that_waits_for_a_promotion_includes_newer_writes() {
+    let (_world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    let write = Op::Write { replica: 1, sector: 8, sectors: 1, byte: 9 };
+    for op in [write, Op::Poll, Op::Commit { replica: 1, lag: 0 }] {
+        driver.step(&op);
+    }
+    begin_promotion(&mut driver);
+    assert_intact(&mut driver);
 }
 
 #[test]
