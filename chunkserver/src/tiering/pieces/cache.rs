@@ -11,6 +11,8 @@ use super::{PieceId, Run, counts::Counts};
 const STAY_PER_DOUBLING: f32 = 0.25;
 /// Reads of a piece count once, until one in this many pieces has been replaced.
 const BURST_DIVISOR: usize = 8;
+/// Below the rank of every other piece, because the first insertion advances the clock.
+const TRANSIENT_RANK: u64 = 0;
 
 #[derive(Debug)]
 struct Resident {
@@ -103,6 +105,8 @@ impl Cache {
         if resident.counted_at.is_none_or(|at| self.clock > at + burst) {
             resident.counted_at = Some(self.clock);
             self.counts.add(id);
+        } else if resident.rank == TRANSIENT_RANK {
+            return;
         }
         self.refresh(id);
     }
@@ -111,10 +115,19 @@ impl Cache {
     pub(super) fn refresh(&mut self, id: PieceId) {
         let doublings = self.counts.get(id).max(1).ilog2();
         let stay = STAY_PER_DOUBLING * doublings as f32 * self.residents.len() as f32;
+        self.set_rank(id, self.clock + stay as u64);
+    }
+
+    /// Lets the next insertion evict a piece, even if it is read again before then.
+    pub(super) fn make_transient(&mut self, id: PieceId) {
+        self.set_rank(id, TRANSIENT_RANK);
+    }
+
+    fn set_rank(&mut self, id: PieceId, rank: u64) {
         let Some(resident) = self.residents.get_mut(&id) else { return };
         self.by_rank.remove(&(resident.rank, id));
-        resident.rank = self.clock + stay as u64;
-        self.by_rank.insert((resident.rank, id));
+        resident.rank = rank;
+        self.by_rank.insert((rank, id));
     }
 
     /// Returns whether the piece was resident.
@@ -122,9 +135,15 @@ impl Cache {
         self.residents.remove(&id).is_some_and(|resident| self.by_rank.remove(&(resident.rank, id)))
     }
 
-    /// The piece to evict, if the cache exceeds its capacity or has more than `room` pieces.
+    /// The next victim after the transient pieces.
+    pub(super) fn oldest_retained(&self) -> Option<PieceId> {
+        let lowest_id = PieceId { segment: (0, 0), piece: 0 };
+        self.by_rank.range((TRANSIENT_RANK + 1, lowest_id)..).next().map(|&(_, id)| id)
+    }
+
+    /// The piece to evict, if the cache has more than `room` pieces.
     pub(super) fn victim(&self, room: usize) -> Option<PieceId> {
-        let is_overfull = self.residents.len() > room.min(self.capacity);
+        let is_overfull = self.residents.len() > room;
         self.by_rank.first().filter(|_| is_overfull).map(|&(_, id)| id)
     }
 }

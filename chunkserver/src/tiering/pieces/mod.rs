@@ -6,12 +6,14 @@
 //! | --- | --- |
 //! | `run` | the addresses of pieces |
 //! | `cache` | the resident pieces, and their order of eviction |
+//! | `admission` | whether new pieces replace the resident ones |
 //! | `counts` | how often each piece has been read, whether resident or not |
 //! | `neighbours` | which nearby pieces are worth reading with a miss |
 //! | `guesses` | which distant pieces are read next |
 //! | `share` | the division of the tier between pieces and chunks |
 //! | `contest` | whether the load gains from pieces at all |
 
+mod admission;
 mod cache;
 mod contest;
 mod counts;
@@ -27,6 +29,7 @@ use std::{
 };
 
 use super::{ChunkId, SegmentKey, Timing, prediction::Predictor};
+use admission::Admission;
 use cache::Cache;
 use contest::Contest;
 use guesses::Guesses;
@@ -89,6 +92,7 @@ impl Load {
 #[derive(Debug)]
 pub(super) struct Pieces {
     cache: Cache,
+    admission: Admission,
     neighbours: Neighbours,
     guesses: Guesses,
     share: Share,
@@ -103,6 +107,9 @@ pub(super) struct Pieces {
     /// The mean number of pieces in a read that misses. A guess names only the first.
     miss_length: f32,
     loads: VecDeque<Load>,
+    /// The newest pieces that must not replace resident ones. They become transient only when the next new piece is read,
+    /// because an earlier eviction could send their own read back to the disk.
+    next_transient: Vec<PieceId>,
     /// Pieces that the store has yet to free.
     dropped: BTreeSet<PieceId>,
     /// The time of the latest read, if it wanted neighbours.
@@ -117,6 +124,7 @@ impl Pieces {
     pub(super) fn new(slots: u64, timing: Timing) -> Self {
         Self {
             cache: Cache::new(slots as usize * CHUNK_PIECES as usize),
+            admission: Admission::default(),
             neighbours: Neighbours::default(),
             guesses: Guesses::new(timing.speed.seek + timing.latency),
             share: Share::new(slots),
@@ -127,6 +135,7 @@ impl Pieces {
             served: BTreeSet::new(),
             miss_length: 1.0,
             loads: VecDeque::new(),
+            next_transient: Vec::new(),
             dropped: BTreeSet::new(),
             cold_at: None,
             hurried: 1.0,
@@ -194,6 +203,7 @@ impl Pieces {
         }
         self.served.insert(run.segment);
         self.neighbours.read(run);
+        self.admission.read(run, self.cache.missing(run).is_some());
         self.wait = Some(0.0);
         if self.is_active() && !reader.is_slow {
             return Source::Chunk;
@@ -218,9 +228,36 @@ impl Pieces {
                 self.insert(fill);
             }
         }
-        run.ids().for_each(|id| self.cache.read(id));
-        self.evict_excess();
+        self.record_use(run, &source);
         if self.is_active() { source } else { Source::Chunk }
+    }
+
+    /// Ranks the pieces of a read, and makes room for those that it fills.
+    fn record_use(&mut self, run: &Run, source: &Source) {
+        let new: Vec<_> = run.ids().filter(|&id| self.cache.is_unread(id)).collect();
+        run.ids().for_each(|id| self.cache.read(id));
+        let replaces_resident = matches!(source, Source::Fill(_)) && self.replace_oldest(run);
+        if !new.is_empty() {
+            let is_transient = self.admission.protects_residents() && !replaces_resident;
+            let next = if is_transient { new } else { Vec::new() };
+            for id in std::mem::replace(&mut self.next_transient, next) {
+                self.cache.make_transient(id);
+            }
+        }
+        self.evict_excess();
+    }
+
+    /// After a fill of a full cache, evicts the oldest retained piece if it is unread or on trial. Returns whether it does.
+    fn replace_oldest(&mut self, run: &Run) -> bool {
+        let residents = self.cache.len();
+        let victim = self.cache.oldest_retained().filter(|_| residents > self.piece_room());
+        let Some(victim) = victim else { return false };
+        let is_replaced = self.cache.is_unread(victim)
+            || self.admission.starts_trial(run.first(), victim, residents);
+        if is_replaced {
+            self.evict(victim);
+        }
+        is_replaced
     }
 
     /// Also queues the neighbours that the read does not fill itself.
@@ -393,13 +430,21 @@ impl Pieces {
         }
     }
 
+    /// The number of pieces that fit.
+    fn piece_room(&self) -> usize {
+        let slots = if self.is_active() { self.room.min(self.slots_max) } else { self.slots_max };
+        slots as usize * CHUNK_PIECES as usize
+    }
+
     fn evict_excess(&mut self) {
-        let room =
-            if self.is_active() { self.room as usize * CHUNK_PIECES as usize } else { usize::MAX };
-        while let Some(victim) = self.cache.victim(room) {
-            self.remove(victim);
-            self.share.piece_evicted(victim);
+        while let Some(victim) = self.cache.victim(self.piece_room()) {
+            self.evict(victim);
         }
+    }
+
+    fn evict(&mut self, victim: PieceId) {
+        self.remove(victim);
+        self.share.piece_evicted(victim, self.admission.protects_residents());
     }
 
     fn remove(&mut self, id: PieceId) {

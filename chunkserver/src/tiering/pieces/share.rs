@@ -99,8 +99,11 @@ impl Share {
         }
     }
 
-    pub(super) fn piece_evicted(&mut self, id: PieceId) {
-        self.pieces.insert(id);
+    /// While the cache `protects_residents`, a full ghost list keeps its entries too, as more space would keep its pieces.
+    pub(super) fn piece_evicted(&mut self, id: PieceId, protects_residents: bool) {
+        if !protects_residents || self.pieces.numbers.len() < self.pieces.capacity {
+            self.pieces.insert(id);
+        }
     }
 
     /// Removes a piece from the ghost list, because the piece is cached again or its chunk has been promoted.

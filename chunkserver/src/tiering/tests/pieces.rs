@@ -1,6 +1,6 @@
 //! Pieces beside chunks. The replay itself asserts that hits find their pieces, that writes drop them, and that they fit.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::{
     waits::{SETUP, passes, reads, scores},
@@ -180,6 +180,53 @@ fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
         .into_iter()
         .filter(|chunk| read(&mut model, chunk * CHUNK_BYTES) == Source::Pieces);
     assert!(hits.count() > 600);
+}
+
+/// The offsets of `count` pieces in a scattered order, one per chunk. `position` selects the piece of each chunk.
+fn scattered(count: u64, position: u64) -> Vec<u64> {
+    let mut offsets: Vec<_> = (0..count).map(|n| n * CHUNK_BYTES + position * PIECE).collect();
+    offsets.shuffle(&mut StdRng::seed_from_u64(position));
+    offsets
+}
+
+/// Reads each offset once, and returns the number of hits.
+fn hits(model: &mut Model, offsets: &[u64]) -> usize {
+    offsets.iter().filter(|&&offset| read(model, offset) == Source::Pieces).count()
+}
+
+#[test]
+fn a_loop_that_exceeds_the_flash_keeps_most_of_its_pieces_until_the_load_changes() {
+    let mut model = model();
+    model.rule(1, Rule { no_prediction: true, ..Rule::default() });
+    // The flash holds 512 pieces.
+    let long_loop = scattered(640, 0);
+    let passes: Vec<_> = (0..16).map(|_| hits(&mut model, &long_loop)).collect();
+    assert!(passes[4..].iter().all(|&hits| hits > 400), "{passes:?}");
+
+    let short_loop = scattered(400, 8);
+    let passes: Vec<_> = (0..6).map(|_| hits(&mut model, &short_loop)).collect();
+    assert_eq!(passes[5], 400, "{passes:?}");
+}
+
+#[test]
+fn a_load_does_not_evict_the_piece_whose_read_has_just_begun() {
+    let mut model = model();
+    let offsets = scattered(640, 0);
+    // The loop's resident pieces become protected before any guess is followed.
+    model.rule(1, Rule { no_prediction: true, ..Rule::default() });
+    hits(&mut model, &offsets.repeat(4));
+    model.rule(1, Rule::default());
+    let mut loads = 0;
+    for &offset in offsets.iter().cycle().take(8 * offsets.len()) {
+        read(&mut model, offset);
+        if let Some(run) = model.policy.next_load(model.now) {
+            loads += 1;
+            run.ids().for_each(|id| model.policy.loaded(id));
+        }
+        let piece = PieceId { segment: (1, 0), piece: (offset / PIECE) as u32 };
+        assert!(!model.policy.take_dropped().contains(&piece), "after {loads} loads");
+    }
+    assert!(loads > 200, "{loads} loads");
 }
 
 #[test]
