@@ -224,6 +224,17 @@ impl Predictor {
         }
     }
 
+    /// Records that the first read of a guessed chunk waits for the rest of its promotion, instead of missing.
+    pub(super) fn overtaken(&mut self, volume: u64, wait: Duration) {
+        if wait > self.miss_cost {
+            self.delayed(volume, wait.saturating_sub(self.miss_cost));
+        } else if let Some(record) = self.volumes.get_mut(&volume)
+            && !self.miss_cost.is_zero()
+        {
+            record.ledger.add(1.0 - wait.div_duration_f32(self.miss_cost));
+        }
+    }
+
     /// Records that a guess for the volume evicts `victim`, which would otherwise have stayed.
     pub(super) fn displaces(&mut self, volume: u64, victim: ChunkId) {
         if self.displaced.len() == DISPLACED_MAX {

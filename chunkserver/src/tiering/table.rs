@@ -61,6 +61,10 @@ pub trait Placement {
     fn is_buffered(&self, _chunk: ChunkId) -> bool {
         false
     }
+    /// Whether a promotion is reading the chunk. A client's read then waits for that operation instead of starting another.
+    fn is_being_promoted(&self, _chunk: ChunkId) -> bool {
+        false
+    }
 }
 
 /// Whether a replica competes for the fastest tier with its segment's reads.

@@ -24,6 +24,8 @@ struct Chunks {
     draining: Option<usize>,
     /// The volume whose primary is elsewhere.
     secondary: Option<u64>,
+    /// The chunk that a promotion is reading.
+    promoting: Option<ChunkId>,
 }
 
 impl Placement for Chunks {
@@ -45,6 +47,10 @@ impl Placement for Chunks {
 
     fn tier(&self, chunk: ChunkId) -> Option<usize> {
         self.tiers.get(&chunk).copied()
+    }
+
+    fn is_being_promoted(&self, chunk: ChunkId) -> bool {
+        self.promoting == Some(chunk)
     }
 
     fn leads(&self, segment: SegmentKey) -> bool {
@@ -88,18 +94,23 @@ impl Model {
         }
     }
 
+    /// Reports the free space to the policy, and continues its survey.
+    fn update(&mut self) {
+        self.policy.set_rooms(std::array::from_fn(|tier| {
+            let capacity = self.capacities[tier];
+            let used = self.used[tier];
+            let spare = capacity.saturating_sub(used);
+            let excess = used.saturating_sub(capacity);
+            let is_usable = capacity > 0 && self.chunks.draining != Some(tier);
+            is_usable.then(|| Room { capacity, spare, excess, ..Room::default() })
+        }));
+        self.policy.tick(self.now, &self.chunks);
+    }
+
     fn step(&mut self, duration: Duration) {
         self.now += duration;
         loop {
-            self.policy.set_rooms(std::array::from_fn(|tier| {
-                let capacity = self.capacities[tier];
-                let used = self.used[tier];
-                let spare = capacity.saturating_sub(used);
-                let excess = used.saturating_sub(capacity);
-                let is_usable = capacity > 0 && self.chunks.draining != Some(tier);
-                is_usable.then(|| Room { capacity, spare, excess, ..Room::default() })
-            }));
-            self.policy.tick(self.now, &self.chunks);
+            self.update();
             let Some((first, eviction)) = self.policy.next_move(self.now) else { return };
             for moved in eviction.into_iter().chain([first]) {
                 assert_eq!(self.chunks.tier(moved.chunk), Some(moved.from));

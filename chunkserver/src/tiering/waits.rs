@@ -107,7 +107,19 @@ impl Waits {
     pub(super) fn slow_read(&mut self, now: Duration, at: u64, bytes: u64) -> (u64, Duration) {
         self.arm.free_at = self.arm.free_at.min(now + QUEUE_MAX);
         self.answered = self.arm.serve(self.timing.speed, now, at, bytes) + self.timing.latency;
-        (self.guess.0, self.guess.1.saturating_sub(now).min(self.move_time()))
+        (self.guess.0, self.take_guess_delay(now))
+    }
+
+    /// Records a read that waits for its chunk's promotion, and adds nothing to the device's queue.
+    pub(super) fn joined_read(&mut self, now: Duration) {
+        self.answered = self.answered.max(self.arm.free_at.min(now + self.move_time()));
+    }
+
+    /// Returns the remaining time of the latest guess's move, and zero on later calls. Charging every read would count the
+    /// move many times whenever the model's queue is longer than the device's.
+    pub(super) fn take_guess_delay(&mut self, now: Duration) -> Duration {
+        let end = std::mem::take(&mut self.guess.1);
+        end.saturating_sub(now).min(self.move_time())
     }
 
     /// Queues the read or write of a whole chunk.

@@ -49,6 +49,11 @@ impl Placement for Context<'_> {
         replica.is_some_and(|replica| self.moves.is_buffered(replica, id.chunk.into()))
     }
 
+    fn is_being_promoted(&self, id: ChunkId) -> bool {
+        let replica = self.replica(id.segment);
+        replica.is_some_and(|replica| self.moves.is_reading(replica, id.chunk.into()))
+    }
+
     fn leads(&self, segment: SegmentKey) -> bool {
         self.replicas.leads(segment_id(segment))
     }

@@ -28,6 +28,15 @@ impl Policy {
         }
     }
 
+    /// Like [`time_read`](Self::time_read), for a read that waits for its chunk's promotion and costs the device nothing.
+    pub(super) fn time_joined_read(&mut self, time: Duration, id: ChunkId) {
+        self.waits.read(time, id, true);
+        self.waits.joined_read(time);
+        if self.predictor.is_unread(id) {
+            self.predictor.overtaken(id.segment.0, self.waits.take_guess_delay(time));
+        }
+    }
+
     /// Records that a move which has started reads or writes its chunk, unlike an eviction to a kept copy.
     pub(crate) fn copies(&mut self, time: Duration, started: Move) {
         if started.from.max(started.to) == self.tiers.slowest() {

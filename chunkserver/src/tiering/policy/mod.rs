@@ -350,9 +350,12 @@ impl Policy {
         placement: &dyn Placement,
     ) -> Source {
         let now = ticks(time);
-        let is_slow = heat.tier() == Some(self.tiers.slowest()) && !placement.is_buffered(id);
+        let is_waiting = heat.tier() == Some(self.tiers.slowest()) && !placement.is_buffered(id);
+        let joins_promotion = is_waiting && placement.is_being_promoted(id);
+        let is_slow = is_waiting && !joins_promotion;
         let source = self.read_pieces(time, access, id, is_slow, is_sequential);
         match &source {
+            Source::Chunk if joins_promotion => self.time_joined_read(time, id),
             Source::Chunk => self.time_read(time, access.part(id.chunk), id, is_slow),
             Source::Fill(run) => self.time_read(time, run.extent(), id, is_slow),
             Source::Pieces => {}

@@ -6,6 +6,7 @@ use super::*;
 use crate::{
     arm::Speed,
     tiering::replay::{Score, replay_parts, replay_pieces},
+    tiering::waits::Waits,
 };
 
 pub(super) const SETUP: Setup =
@@ -131,6 +132,52 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
     );
     assert_eq!(free.saved, Speed::HDD.seek * free.early_reads as u32);
     assert!(charged.saved < Speed::HDD.seek * charged.early_reads as u32 / 10, "{charged:?}");
+}
+
+#[test]
+fn a_guess_is_charged_for_its_move_only_once() {
+    let mut waits = Waits::default();
+    waits.timing = Timing { speed: Speed::HDD, latency: Duration::ZERO };
+    waits.copy(Duration::ZERO, id(1, 0), true, false);
+    // The device is faster than its model, so all of these reads arrive before the modelled end of the move.
+    let delay = |number: u64| waits.slow_read(Duration::from_millis(number), number << 30, BLOCK).1;
+    let charged: Duration = (1..6).map(delay).sum();
+    assert!(!charged.is_zero() && charged <= Speed::HDD.random(CHUNK_BYTES), "{charged:?}");
+}
+
+#[test]
+fn guesses_continue_if_their_reader_waits_only_for_the_end_of_the_promotion() {
+    let guesses = |joins: bool| {
+        let mut model = Model::new([20, 0, 999], 200);
+        model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
+        for chunk in passes().into_iter().map(|chunk| id(1, chunk)) {
+            model.now += 4 * STEP;
+            // The reader arrives after 10 of the 15 ms for which a promotion reads.
+            let started = model.policy.next_move(model.now);
+            let moves = started.map(|(first, eviction)| eviction.into_iter().chain([first]));
+            let moves: Vec<_> = moves.into_iter().flatten().collect();
+            for &started in &moves {
+                model.policy.started(started);
+                if started.to == 0 {
+                    model.policy.copies(model.now, started);
+                    model.chunks.promoting = joins.then_some(started.chunk);
+                }
+            }
+            model.now += STEP;
+            let offset = u64::from(chunk.chunk) * CHUNK_BYTES;
+            let read = Access { segment: chunk.segment, offset, bytes: BLOCK, is_read: true };
+            model.policy.access(model.now, &read, &model.chunks);
+            model.chunks.promoting = None;
+            for moved in moves {
+                model.put(moved.chunk, moved.to);
+                model.policy.finished(moved, true, STEP);
+            }
+            model.update();
+        }
+        model.policy.benefit(1).promotions
+    };
+    let (joined, repeated) = (guesses(true), guesses(false));
+    assert!(joined > 1_000 && repeated < 200, "{joined} and {repeated} guesses");
 }
 
 #[test]
