@@ -183,7 +183,7 @@ pub(crate) enum Report {
     },
     /// Replica, chunk and tag of each image that is now durable, and the new rows.
     ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),
-    /// A mover has begun or finished reading a chunk that it promotes.
+    /// A promotion has started or finished reading its chunk from the source device.
     Promoting {
         tag: u64,
         progress: Progress,

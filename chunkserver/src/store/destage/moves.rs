@@ -53,7 +53,7 @@ pub(crate) struct Staged {
     sums: Vec<Option<u64>>,
 }
 
-/// How far a promotion has come in reading its chunk.
+/// The state of a promotion's read from the source device. It decides whether client reads wait or use the buffer.
 #[derive(Debug)]
 pub(crate) enum Progress {
     /// The source device is reading the chunk in a single operation.
@@ -137,7 +137,7 @@ struct Resolved {
     is_promotion: bool,
 }
 
-/// The next step of a move.
+/// The remaining work of a move. A move is split into steps so that the mover can report its progress between them.
 #[derive(Debug)]
 enum Step {
     Resolve(Move),
@@ -207,7 +207,8 @@ impl Mover {
         Self { store, steps: VecDeque::new() }
     }
 
-    /// Looks up the chunk and its target. If the target has a kept copy, the move needs no further step.
+    /// Looks up the chunk's row and chooses the target device. If that device still holds an unchanged copy from before the
+    /// chunk's promotion, the move reuses that slot and copies no data.
     fn resolve(&mut self, request: Move) -> Result<Option<Report>, Fault> {
         let store = &*self.store;
         let tag = request.tag;

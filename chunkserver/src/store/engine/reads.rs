@@ -319,7 +319,8 @@ impl Reads {
         }
     }
 
-    /// Serves the jobs whose promotion has finished reading. If its buffer is missing or out of date, a job reads the device.
+    /// Resumes the read jobs that were waiting for a promotion to read their chunk. Each job is served from the promotion's
+    /// buffer, or from the device if the promotion failed or the chunk has changed since.
     pub(super) fn resume_joined(&mut self, contents: &Contents, moves: &Moves) {
         for job in std::mem::take(&mut self.joined) {
             if moves.is_reading(job.replica, job.chunk) {
@@ -623,7 +624,8 @@ impl Reads {
 fn read_buffer(contents: &Contents, moves: &Moves, job: &Job) -> Option<Runs> {
     let buffer = moves.buffer(job.replica, job.chunk)?;
     let changed = contents.changed(job.replica, job.chunk)?;
-    // A round may have ended while the job waited. Its partial sectors must not be laid over the newer blocks.
+    // The chunk may have been destaged while the job waited. The read holds sub-block writes from the overlay, and applying
+    // those to a newer version of the block could hide a later write.
     if job.exactly.is_some_and(|exactly| exactly != changed) {
         return None;
     }

@@ -152,7 +152,7 @@ fn promotion_serves_reads_before_its_switch() {
     assert!(finish(&mut driver) && !driver.store.moves.is_buffered(ONE, 0));
 }
 
-/// Starts a promotion of the first chunk, of which the shard only knows that it is being read.
+/// Starts a promotion of chunk 0, and delivers only its first report, so that the shard sees the read as in progress.
 fn begin_promotion(driver: &mut Driver) {
     assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
     driver.store.stage_moves();
@@ -176,7 +176,7 @@ fn a_read_uses_the_device_if_the_awaited_promotion_fails() {
     let (world, mut driver) = two_tiers(16);
     write(&mut driver, 1, 3);
     assert!(move_to(&mut driver, Tier::Hdd));
-    // The corrupt block fails the promotion, but is not the one that is read.
+    // Corrupt block 3, so that the promotion fails. The client reads block 1, which is intact.
     world.second.as_ref().expect("two devices").flip("slots", CHUNK_BYTES + 3 * 4096, 0);
     begin_promotion(&mut driver);
     assert_eq!(read(&mut driver.store, ONE, 4096, 4096), [1; 4096]);

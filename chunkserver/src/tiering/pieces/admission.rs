@@ -9,9 +9,10 @@ use std::time::Duration;
 use super::{PieceId, Run};
 use crate::tiering::payback::Trials;
 
-/// Trials per cache size of misses. The open trials then span several cache sizes, and so detect loops of that length.
+/// Trials that start while misses replace the whole cache once. At this rate, a trial stays open long enough to detect a
+/// loop of several times the cache's size.
 const TRIALS_PER_CACHE: usize = 64;
-/// The least number of misses per trial.
+/// At most one miss in this many starts a trial, because each trial evicts a resident piece.
 const MISSES_PER_TRIAL_MIN: usize = 8;
 /// Weight of the newest outcome in the share of lost trials.
 const OUTCOME_WEIGHT: f32 = 1.0 / 32.0;
@@ -26,7 +27,7 @@ pub(super) struct Admission {
     /// The new piece and the victim of the trial that begins at the next miss. Earlier reads of the new piece do not count,
     /// because they hit in either case.
     next_trial: Option<(PieceId, PieceId)>,
-    /// The share of recent trials whose victim was read before the new piece.
+    /// The fraction of recent trials that the new piece lost: the piece that it evicted was read again first.
     losses: f32,
     protects_residents: bool,
     misses_since_trial: usize,

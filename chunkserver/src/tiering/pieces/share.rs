@@ -99,7 +99,8 @@ impl Share {
         }
     }
 
-    /// While the cache `protects_residents`, a full ghost list keeps its entries too, as more space would keep its pieces.
+    /// Adds an evicted piece to the ghost list. The list simulates additional cache space, so while the cache
+    /// `protects_residents`, a full list also keeps its entries and ignores the piece.
     pub(super) fn piece_evicted(&mut self, id: PieceId, protects_residents: bool) {
         if !protects_residents || self.pieces.numbers.len() < self.pieces.capacity {
             self.pieces.insert(id);

@@ -182,7 +182,7 @@ fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
     assert!(hits.count() > 600);
 }
 
-/// The offsets of `count` pieces in a scattered order, one per chunk. `position` selects the piece of each chunk.
+/// Returns the offset of piece number `position` in each of the first `count` chunks, in shuffled order.
 fn scattered(count: u64, position: u64) -> Vec<u64> {
     let mut offsets: Vec<_> = (0..count).map(|n| n * CHUNK_BYTES + position * PIECE).collect();
     offsets.shuffle(&mut StdRng::seed_from_u64(position));
@@ -212,7 +212,7 @@ fn a_loop_that_exceeds_the_flash_keeps_most_of_its_pieces_until_the_load_changes
 fn a_load_does_not_evict_the_piece_whose_read_has_just_begun() {
     let mut model = model();
     let offsets = scattered(640, 0);
-    // The loop's resident pieces become protected before any guess is followed.
+    // Run the loop without prediction first, so that the cache detects it and makes new pieces transient.
     model.rule(1, Rule { no_prediction: true, ..Rule::default() });
     hits(&mut model, &offsets.repeat(4));
     model.rule(1, Rule::default());

@@ -176,7 +176,8 @@ fn guesses_continue_if_their_reader_waits_only_for_the_end_of_the_promotion() {
         }
         model.policy.benefit(1).promotions
     };
-    let (joined, repeated) = (guesses(true), guesses(false));
+    let joined = guesses(true);
+    let repeated = guesses(false);
     assert!(joined > 1_000 && repeated < 200, "{joined} and {repeated} guesses");
 }
 
