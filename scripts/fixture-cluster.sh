@@ -31,6 +31,22 @@ create_fixture_cluster() {
   tw volume migrate extents --to s2,s3 --probation 0s --wait
 }
 
+# Creates the volume `secret`, its key in `keys` and its backup in `secrets`. Needs level 4.
+# The key is archived, and protects only this test data. The backup's manifest has format 2.
+create_encrypted_volume() {
+  mkdir "$work/keys"
+  head -c 32 /dev/urandom | base64 >"$work/keys/secret.key"
+  chmod 600 "$work/keys/secret.key"
+  tw volume create secret --size 4MiB --replicas 2 --key-file "$work/keys/secret.key"
+  gateway_flags+=(--key-dir "$work/keys")
+  halt TERM gateway-1
+  start "$old" gateway-1
+  retry nbdinfo "$export_uri"
+  volume_io secret "write -P 51 4k 16k"
+  tw snapshot create secret@first
+  tw backup create secret@first --repo "$work/secrets"
+}
+
 # crash_and_archive ARCHIVE [PATH...]: also archives each PATH, which is relative to the cluster's directory.
 crash_and_archive() {
   local name

@@ -28,18 +28,7 @@ volume_io grandchild "write -P 45 16k 4k"
 # A migration's verification destages the volume, so that the catalog has its rows and the index of its blocks.
 tw volume migrate blocks --to s3,s4 --probation 0s --wait
 
-# The key is archived, and protects only this test data. The backup's manifest has format 2.
-mkdir "$work/keys"
-head -c 32 /dev/urandom | base64 >"$work/keys/secret.key"
-chmod 600 "$work/keys/secret.key"
-tw volume create secret --size 4MiB --replicas 2 --key-file "$work/keys/secret.key"
-gateway_flags+=(--key-dir "$work/keys")
-halt TERM gateway-1
-start "$old" gateway-1
-retry nbdinfo "$export_uri"
-volume_io secret "write -P 51 4k 16k"
-tw snapshot create secret@first
-tw backup create secret@first --repo "$work/secrets"
+create_encrypted_volume
 
 # Only the journals have these changes to preserved and inherited blocks.
 volume_io blocks "write -P 46 20k 4k"
