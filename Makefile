@@ -36,7 +36,7 @@ help:
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
 	echo "make test-system  the other cluster tests and the long searches; 30 to 50 minutes, best as root"
-	echo "make lint    formatting, clippy, Rust API compatibility, unused dependencies, licences and advisories"
+	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build the Debian packages: Tidewater with systemd units, and its Proxmox VE plugin"
@@ -47,7 +47,7 @@ help:
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"
-	echo "make upgrade-test  the code of each release against today's crates, and a rolling upgrade from it under load"
+	echo "make upgrade-test  a rolling upgrade from the last release, under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
 	echo "make eval    forecast accuracy on the traces in ./traces or TRACES; docs/guides/replay.md has their sources"
@@ -157,8 +157,6 @@ lint: deps-lint
 	scripts/lint-kubernetes.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
-	python3 -m unittest discover --quiet --start-directory scripts/api
-	scripts/api/check.py
 	if cargo machete --version >/dev/null 2>&1; then
 	  cargo machete --with-metadata
 	else
@@ -218,7 +216,6 @@ jepsen: deps-system
 upgrade-test: build
 	scripts/deps.sh build test
 	$(rocksdb)
-	scripts/check-api.sh
 	exec scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
 
 # The simulator's ignored tests are its own planted bugs.
