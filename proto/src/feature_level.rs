@@ -16,5 +16,7 @@ pub const RELEASE_0_2: u32 = 3;
 pub const RELEASE_0_3: u32 = 4;
 /// The commands, frames and formats that release 0.4.0 adds.
 pub const RELEASE_0_4: u32 = 5;
+/// The commands, frames and formats that release 0.5.0 adds.
+pub const RELEASE_0_5: u32 = 6;
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = RELEASE_0_4;
+pub const SUPPORTED: u32 = RELEASE_0_5;

@@ -19,12 +19,13 @@ struct Archive {
 }
 
 /// The archive of each feature level from 0. The test that starts an archived cluster checks its level.
-const ARCHIVES: [Archive; 5] = [
+const ARCHIVES: [Archive; 6] = [
     Archive { commit: "a992f4f", chunkserver: 5, repositories: &[], manifests: &[] },
     Archive { commit: "5b81c25", chunkserver: 6, repositories: &[1], manifests: &[1] },
     Archive { commit: "ace16241", chunkserver: 7, repositories: &[1], manifests: &[1] },
     Archive { commit: "3f1e868b", chunkserver: 7, repositories: &[1, 2], manifests: &[1] },
     Archive { commit: "ed793d38", chunkserver: 8, repositories: &[1], manifests: &[1, 2] },
+    Archive { commit: "ad77266c", chunkserver: 9, repositories: &[1], manifests: &[1, 2] },
 ];
 
 const _: () = assert!(
