@@ -8,7 +8,7 @@
 # the plugin's package on Debian 13. The others use this machine's release, or the codename in TIDEWATER_DEBIAN.
 set -euo pipefail
 
-release=ed793d38
+release=ad77266c
 packages=adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
 binary=${1:?path of the new tidewater binary}
 shift

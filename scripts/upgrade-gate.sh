@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 # shellcheck source=scripts/unless-passed.sh
 . scripts/unless-passed.sh
 
-release=ed793d38
+release=ad77266c
 exit_if_passed "the rolling upgrade" .config/upgrade.sha256 proto/proto proto/src/{wire,entry.rs,feature_level.rs} \
   meta/src/{raft,state} chunkserver/src/store/{catalog,journal} scripts/upgrade-{gate,test}.sh
 
@@ -23,5 +23,5 @@ if [ -n "$old" ] && [ "$("$old" version -o name)" = "$("$new" version -o name)" 
   echo "error: $old has the same version as the new binary" >&2
   exit 1
 fi
-scripts/upgrade-test.sh "$new" "${old:-$release}"
+scripts/upgrade-test.sh "$new" "$old"
 record_pass

@@ -5,6 +5,7 @@ mod level_1;
 mod level_2;
 mod level_3;
 mod level_4;
+mod level_5;
 
 use std::{
     fs,
@@ -21,6 +22,7 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::feature_level::SUPPORTED;
 
 use crate::{
     golden,
@@ -142,7 +144,7 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     assert_eq!(status["level"], 0, "{status}");
     golden::pin("maintenance", "cluster upgrade status", &status);
     let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
-    assert_eq!(finalized["level"], 5);
+    assert_eq!(finalized["level"], SUPPORTED);
     golden::pin("maintenance", "cluster upgrade finalize", &finalized);
     golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
     golden::pin("migration", "migration list", &run(&cluster, "migration list").json());

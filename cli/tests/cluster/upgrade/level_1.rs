@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{KIB, MIB, assert_holds, column, unpack, written};
 use crate::{
@@ -146,7 +147,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     assert!(pin(&cluster, "pinned") == json!([2]) && pin(&cluster, "planned").is_array());
     assert!(run(&cluster, "volume unpin pinned").expect_code(4).stderr.contains("level 2"));
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 5);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
     assert_eq!((pin(&cluster, "pinned"), pin(&cluster, "planned")), (json!([2]), Value::Null));
     assert_eq!(
         column(&cluster, "event list --kind volume-unpinned", "subject"),

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{KIB, MIB, assert_holds, column, unpack, written};
 use crate::{
@@ -74,7 +75,7 @@ fn level_2_cluster_keeps_its_data_and_settings_across_finalize() {
     let no_prediction = "tier policy set --volume v --no-prediction";
     assert!(run(&cluster, no_prediction).expect_code(4).stderr.contains("level 3"));
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 5);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
     ok(&cluster, no_prediction);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();

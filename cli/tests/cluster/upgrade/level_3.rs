@@ -3,6 +3,7 @@
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{
     KIB, MIB, assert_holds, column,
@@ -66,7 +67,7 @@ fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
     let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
     await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 5);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
     // After a restart, the first heartbeat reply has the new level.
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();

@@ -3,6 +3,7 @@
 use std::fs;
 
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
+use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{KIB, MIB, assert_holds, level_2::check_shared, unpack, written};
 use crate::{
@@ -45,7 +46,11 @@ fn check(cluster: &mut Cluster, restored: &str) {
     }
     // The first snapshot alone has the two blocks that changed before the second.
     assert_eq!(ok(cluster, "volume du blocks")["snapshots"][0]["exclusiveBytes"], 8 * KIB);
+    check_secret(cluster, restored);
+}
 
+/// Checks the encrypted volume, which later archives have too, and restores its backup.
+pub(super) fn check_secret(cluster: &Cluster, restored: &str) {
     assert_holds_secret(cluster, "secret");
     let repo = cluster.directory().join("secrets");
     ok(cluster, &format!("backup restore secret secret-{restored} --repo {}", repo.display()));
@@ -69,7 +74,7 @@ fn level_4_cluster_keeps_its_single_blocks_and_encrypted_volume_across_finalize(
     cluster.restart(away).unwrap();
     await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 5);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
