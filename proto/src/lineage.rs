@@ -11,6 +11,10 @@ pub const REFUSAL: &str = "stale or duplicate data directory";
 /// Follows [`REFUSAL`] and a colon if the original of the directory is in use. Released chunkservers match it.
 pub const DUPLICATE: &str = "another copy of it is running";
 
+/// A meta node that is more revisions behind a chunkserver than this does not serve it. A restore of the metadata skips
+/// far more.
+pub const REVISION_LAG_MAX: u64 = 1 << 20;
+
 /// Builds the id of a run that records itself in its data directory before it registers.
 pub fn recorded_run(random: u64) -> RunId {
     RunId(random | RECORDED)

@@ -31,6 +31,7 @@ use super::{
     load::LoadMeter,
     prober::Prober,
     reports::{self, Batch},
+    revision::KnownRevision,
     watch::{self, WatchState},
 };
 use crate::shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport};
@@ -79,6 +80,7 @@ pub(super) struct ControlLoop {
     /// Results of migration verifications for the next heartbeat, by volume and segment index.
     pub(super) verified: RefCell<BTreeMap<(u64, u32), rpc::VerifyResult>>,
     pub(super) keys: KeyStore,
+    pub(super) revision: KnownRevision,
 }
 
 /// Registers the server, retrying transient errors indefinitely.
@@ -121,6 +123,7 @@ impl ControlLoop {
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
             () = self.keys.follow(self.control()) => Ok(()),
+            () = self.revision.persist() => Ok(()),
             () = super::tiering::relay(self, &level) => Ok(()),
             result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
@@ -160,6 +163,7 @@ impl ControlLoop {
                 shares_version: Some(known.shares_version),
                 verified: self.verified.take().into_values().collect(),
                 supported_level: self.registration.supported_level,
+                known_revision: self.revision.get(),
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
             beat.paths.get_or_insert_default().results = prober.take_results();
@@ -169,6 +173,7 @@ impl ControlLoop {
                     answered = Instant::now();
                     level.set(reply.feature_level);
                     self.keys.observe(reply.keys_version);
+                    self.revision.observe(reply.revision);
                     telemetry.send_replace(reply.telemetry.clone().unwrap_or_default());
                     let targets = reply.probe_servers.clone();
                     self.handle_heartbeat_reply(reply, &mut known).await?;
@@ -247,7 +252,11 @@ impl ControlLoop {
     /// Registers again under the same run id, and lists the replicas if a restored metadata cluster needs
     /// them. After a failure, the next heartbeat reply repeats the request.
     async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), CallError> {
-        let joined = register(self.control(), &self.registration).await?;
+        let registration = rpc::RegisterServerRequest {
+            known_revision: self.revision.get(),
+            ..self.registration.clone()
+        };
+        let joined = register(self.control(), &registration).await?;
         if !joined.report_copies {
             return Ok(());
         }
@@ -310,7 +319,11 @@ impl ControlLoop {
 
     async fn watch(&self, known: &mut WatchState) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Server(self.id.0));
-        let request = rpc::WatchRequest { from_revision: known.begin(), filter };
+        let request = rpc::WatchRequest {
+            from_revision: known.begin(),
+            filter,
+            known_revision: self.revision.get(),
+        };
         let mut news = self.control().watch(request).await?;
         while let Ok(Some(signalled)) = timeout(QUIET_MAX, news.next()).await {
             for (segment, command) in known.take(&signalled?) {

@@ -23,6 +23,7 @@ mod keys;
 mod load;
 mod prober;
 mod reports;
+mod revision;
 mod runs;
 mod shares;
 mod telemetry;
@@ -333,6 +334,8 @@ async fn start(
         shards.push(to_shard);
     }
 
+    let revision = revision::KnownRevision::load(&dir);
+    registration.known_revision = revision.get();
     registration.recorded_runs = runs::record(&dir, run)?;
     let joined = register(&*environment.control, &registration).await;
     if joined.as_ref().is_err_and(|error| error.reason == Reason::DuplicateDirectory) {
@@ -351,6 +354,7 @@ async fn start(
         tiering: Arc::default(),
         verified: RefCell::default(),
         keys: keys::KeyStore::new(&dir),
+        revision,
     };
     Ok((control_loop, reports))
 }
@@ -432,6 +436,7 @@ fn registration(
         devices: config.store.devices.iter().map(heartbeat::configured).collect(),
         store: directory.identity.store.clone(),
         recorded_runs: Vec::new(),
+        known_revision: 0,
         host_addresses: interfaces::addresses().iter().map(ToString::to_string).collect(),
         supported_level: tidewater_proto::feature_level::SUPPORTED,
     }

@@ -33,6 +33,7 @@ pub(super) const CHUNKSERVER: &[&str] = &[
     "key-slots.json",
     "lock",
     "meta-nodes",
+    "revision.json",
     "runs.json",
     "server.lock",
 ];

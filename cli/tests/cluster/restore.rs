@@ -6,12 +6,14 @@ use tidewater_cli::{
     harness::{ClusterSpec, Daemon, wait_until},
     nbd_client::NbdClient,
 };
+use tidewater_proto::rpc::{self, meta_client::MetaClient};
 
 use crate::{
     on_tls::reran_on_tls,
     operations::{RESTORE, section},
     scene::{Scene, three_servers},
     shell::{Background, LIMIT, Shell},
+    telemetry::{small, start},
     tool::have,
 };
 
@@ -134,4 +136,51 @@ fn a_cluster_restored_from_a_backup_continues_with_all_that_was_acknowledged_sin
     check(&mut nbd, &acked);
     write(&mut nbd, &mut acked, 0..SEGMENTS, 6);
     check(&mut nbd, &acked);
+}
+
+#[test]
+fn meta_nodes_from_before_a_restore_cannot_delete_the_replicas() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let mut cluster = start(small());
+    let server = Daemon::Chunkserver(0);
+    let old_meta = Daemon::Meta(0);
+    let directory = cluster.directory().to_owned();
+    let mut shell = Shell::new(&directory);
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    fs::write(directory.join("disk.raw"), block(1, 1)).expect("written");
+    shell.run("tidewater volume import disk.raw disk --replicas 1");
+    shell.run("tidewater cluster backup backup");
+    cluster.kill(old_meta).expect("killed");
+
+    let node = format!("--id 11 --data-dir m11 --listen {}", cluster.endpoints()[0]);
+    let run_restored = format!("tidewater meta run {node} --metrics-listen 127.0.0.1:0");
+    shell.run(&format!("tidewater meta restore --backup backup --servers 1 {node}"));
+    let restored = shell.start(&run_restored);
+    shell.await_code(&format!("test -e {server}/revision.json"), 0);
+    shell.await_code("tidewater health", 0);
+    restored.stop();
+
+    // The old node returns at its address, first to the running chunkserver and then to a restarted one.
+    cluster.launch(old_meta).expect("started");
+    shell.await_code("tidewater volume delete disk --yes", 0);
+    shell.run("tidewater volume trash purge v2 --confirm disk");
+    shell.await_code("grep NODE_DOWN <(tidewater health)", 0);
+    cluster.kill(server).expect("killed");
+    cluster.launch(server).expect("started");
+    shell.await_code(&format!("grep 'restored from a backup since' {server}.log"), 0);
+    // A chunkserver that has registered with the restored cluster may still ask this node for its records.
+    let filter = Some(rpc::watch_request::Filter::Server(1));
+    let request = rpc::WatchRequest { filter, from_revision: 0, known_revision: 1 << 40 };
+    let watched = cluster.block_on(async {
+        let meta = MetaClient::connect(format!("http://{}", cluster.endpoints()[0])).await;
+        meta.expect("connected").watch(request).await.map(drop)
+    });
+    assert_eq!(watched.expect_err("refused").code(), tonic::Code::Unavailable);
+    cluster.kill(old_meta).expect("killed");
+
+    let _restored = shell.start(&run_restored);
+    shell.await_code("tidewater health", 0);
+    shell.run("cmp -n 4096 disk.raw <(tidewater volume export disk -)");
 }

@@ -190,7 +190,7 @@ impl Map {
         reports: Option<&Reports>,
     ) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.lock.volume.0));
-        let request = rpc::WatchRequest { from_revision: *revision, filter };
+        let request = rpc::WatchRequest { from_revision: *revision, filter, known_revision: 0 };
         let asked = self.control.node();
         let mut updates = self.control.watch(request).await?;
         let node = self.control.node().filter(|node| asked.as_ref() == Some(node));

@@ -26,6 +26,11 @@ pub(crate) enum Failure {
         "no quorum: the leader cannot reach a majority of the meta nodes; `tidewater health` shows which are down"
     )]
     NoMajority,
+    #[error(
+        "this meta node is far behind the chunkserver, so the metadata has been restored from a backup since it last ran; \
+         stop the old meta nodes, or restore the metadata again if they are the only ones"
+    )]
+    Superseded,
     #[error("raft: {0}")]
     Raft(String),
     #[error("timed out after {limit_ms} ms waiting for {what}; the operation continues")]
@@ -97,6 +102,7 @@ impl Failure {
             Self::NotLeader { .. }
             | Self::NoQuorum { .. }
             | Self::NoMajority
+            | Self::Superseded
             | Self::Raft(_)
             | Self::Stopping => Code::Unavailable,
             // Clients retry on this code.

@@ -1,10 +1,10 @@
-//! Refuses the registration of a stale or duplicated chunkserver directory.
+//! Refuses a stale or duplicated chunkserver directory, and any chunkserver if this node predates a restore.
 
 use std::time::Duration;
 
 use tidewater_proto::{
     ids::ServerId,
-    lineage::{DUPLICATE, REFUSAL},
+    lineage::{DUPLICATE, REFUSAL, REVISION_LAG_MAX},
     reason::Reason,
 };
 
@@ -29,6 +29,14 @@ impl Drop for Admitted<'_> {
     fn drop(&mut self) {
         self.0.registrations().committing.remove(&self.1);
     }
+}
+
+/// Fails if the caller has worked with restored metadata that replaces this node's. The caller then tries another node.
+pub(super) fn check_not_superseded(consensus: &Consensus, known_revision: u64) -> Reply<()> {
+    if known_revision.saturating_sub(consensus.view().revision().0) > REVISION_LAG_MAX {
+        return Err(Failure::Superseded);
+    }
+    Ok(())
 }
 
 /// Checks the directory of a registering server, which has recorded `runs`.

@@ -2,7 +2,7 @@
 
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{DATA_SERVICES, RELEASE_0_3, RELEASE_0_4, SUPPORTED},
+    feature_level::{DATA_SERVICES, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, SUPPORTED},
     ids::{RunId, ServerId, VolumeId},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -49,6 +49,7 @@ pub(super) async fn register_server(
         let actual = cluster.uuid;
         return Err(Failure::OtherCluster { claimed, actual });
     }
+    lineage::check_not_superseded(consensus, request.known_revision)?;
     let is_older = request.supported_level < SUPPORTED;
     let _level = if is_older { Some(fleet.level_change.read().await) } else { None };
     check_level(consensus, request.supported_level)?;
@@ -138,6 +139,7 @@ pub(super) async fn heartbeat(
     request: rpc::HeartbeatRequest,
 ) -> Reply<rpc::HeartbeatReply> {
     let term = consensus.check_leads()?;
+    lineage::check_not_superseded(consensus, request.known_revision)?;
     let server = ServerId(request.server);
     let mut beat = Heartbeat {
         run: RunId(request.run),
@@ -200,7 +202,8 @@ pub(super) async fn heartbeat(
     }
     commit_certificates(consensus, server, &request.verified).await;
     commit_log_reports(consensus, server, &request.logs).await;
-    let state = &consensus.view().state;
+    let view = consensus.view();
+    let state = &view.state;
     let feature_level = fleet.detector().common_level(state.feature_level());
     let verify = if feature_level >= DATA_SERVICES {
         verification::orders(state, server)
@@ -222,6 +225,7 @@ pub(super) async fn heartbeat(
         pause_limit_ms: config.repair_delay_ms,
         may_leave,
         feature_level,
+        revision: if feature_level >= RELEASE_0_5 { view.revision().0 } else { 0 },
         verify,
         shares: request.shares_version.and_then(|known| shares.newer_than(state, known)),
         keys_version: state.keys_version(),

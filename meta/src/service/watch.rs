@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::wire;
+use super::{lineage, wire};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     raft::{feed::Change, live::View, subscribers::Topic},
@@ -49,6 +49,7 @@ pub(super) fn watch(consensus: Arc<Consensus>, request: &rpc::WatchRequest) -> R
         Some(Asked::Volume(volume)) => Filter::Volume(VolumeId(volume)),
         None => return Err(Failure::Invalid { field: "filter", reason: "a value is required" }),
     };
+    lineage::check_not_superseded(&consensus, request.known_revision)?;
     let (replies, stream) = mpsc::channel(REPLIES_AHEAD);
     tokio::spawn(feed(consensus, filter, Revision(request.from_revision), replies));
     Ok(ReceiverStream::new(stream))

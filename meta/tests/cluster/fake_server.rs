@@ -88,7 +88,7 @@ async fn beat(mut client: Client, beat: rpc::HeartbeatRequest) {
 
 async fn serve(mut client: Client, server: u64, run: u64, promotes: Arc<AtomicBool>) {
     let filter = Some(rpc::watch_request::Filter::Server(server));
-    let request = rpc::WatchRequest { from_revision: 0, filter };
+    let request = rpc::WatchRequest { filter, ..Default::default() };
     let mut stream = client.watch(request).await.expect("watch").into_inner();
     while let Some(reply) = stream.message().await.expect("watch goes on") {
         for segment in reply.segments {

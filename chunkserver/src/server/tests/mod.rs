@@ -155,6 +155,7 @@ impl Scene {
             tiering: Arc::default(),
             verified: std::cell::RefCell::default(),
             keys: super::keys::KeyStore::default(),
+            revision: super::revision::KnownRevision::default(),
         };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
         Self { fake, control_loop, commands, to_server, reports }

@@ -334,7 +334,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     }
 
     let program = channel(site, callers.with_role(Role::Program));
-    let as_server = rpc::WatchRequest { filter: Some(Filter::Server(1)), from_revision: 0 };
+    let as_server = rpc::WatchRequest { filter: Some(Filter::Server(1)), ..Default::default() };
     let forbidden = forbidden.into_iter().chain([
         ("Meta/Watch", as_server.encode_to_vec()),
         // An empty name would list everybody's.
@@ -354,7 +354,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         assert_eq!(call(&program, method, request).await, Verdict::Allowed, "row {row}: {method}");
     }
     // A watch on an id that is not assigned yet would later show another program's volume.
-    let future = rpc::WatchRequest { filter: Some(Filter::Volume(1_000)), from_revision: 0 };
+    let future = rpc::WatchRequest { filter: Some(Filter::Volume(1_000)), ..Default::default() };
     let watched = MetaClient::new(program).watch(future).await;
     assert_eq!(watched.err().map(|status| status.code()), Some(Code::NotFound));
 }
