@@ -12,7 +12,7 @@ use tidewater_chunkserver::store::verify::{
 };
 use tidewater_proto::{ids::Position, units::counted};
 
-use super::{debug_meta, debug_rebuild};
+use super::{ServerArg, debug_meta, debug_rebuild};
 use crate::{
     failure::{Code, Failure},
     output::{Output, item},
@@ -40,6 +40,9 @@ pub(crate) enum Verb {
         /// Replicas per segment (default: each volume's most common count, at least 3)
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
         replicas: Option<u8>,
+        /// Id of a chunkserver that was removed, or whose directory is lost (repeatable)
+        #[arg(long, value_name = "SERVER")]
+        without: Vec<ServerArg>,
         /// Data directories of all chunkservers (not modified)
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
@@ -78,8 +81,8 @@ pub(crate) fn run(output: Output, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::VerifyStore { dir, devices } => verify_store(output, &dir, devices),
         Verb::VerifyMeta { dir } => debug_meta::run(output, &dir),
-        Verb::RebuildTable { out, replicas, dirs } => {
-            debug_rebuild::run(output, &out, replicas, &dirs)
+        Verb::RebuildTable { out, replicas, without, dirs } => {
+            debug_rebuild::run(output, &out, replicas, &without, &dirs)
         }
     }
 }

@@ -11,7 +11,7 @@ use tidewater_chunkserver::store::verify::{CopySeen, CopyState, FINDINGS_MAX, Of
 use tidewater_meta::{CopyLeft, Remains, VolumeLeft, write_image};
 use tidewater_proto::{ids::ServerId, record::Durability, units::counted};
 
-use super::debug::FindingView;
+use super::{ServerArg, debug::FindingView};
 use crate::{
     failure::{Code, Failure},
     output::{Output, item},
@@ -25,6 +25,7 @@ pub(super) fn run(
     output: Output,
     out: &Path,
     replicas: Option<u8>,
+    without: &[ServerArg],
     dirs: &[PathBuf],
 ) -> Result<(), Failure> {
     let mut gathered = Gathered::default();
@@ -33,6 +34,7 @@ pub(super) fn run(
         gathered.add(dir)?;
     }
     let Gathered { remains, servers, mut findings } = gathered;
+    check_complete(&remains, without)?;
     let volumes = write_image(out, &remains)?;
     for segment in volumes.iter().flat_map(|volume| &volume.lost) {
         findings.add("SEGMENT_LOST", format!("segment {segment} has no complete replica"));
@@ -57,6 +59,25 @@ pub(super) fn run(
         count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))
             .hint("the backup was written; run `tidewater debug verify-store DIR` for details")),
     }
+}
+
+/// Refuses a gap in the servers' ids, which are issued in sequence. Segments that only an omitted server holds would
+/// read as zeroes.
+fn check_complete(remains: &Remains, without: &[ServerArg]) -> Result<(), Failure> {
+    let newest = remains.servers.keys().map(|server| server.0).max().unwrap_or_default();
+    let omitted: Vec<_> = (1..newest)
+        .filter(|&id| !remains.servers.contains_key(&ServerId(id)))
+        .filter(|&id| !without.contains(&ServerArg::Id(id)))
+        .map(|id| ServerId(id).to_string())
+        .collect();
+    if omitted.is_empty() {
+        return Ok(());
+    }
+    let message = format!("no listed directory belongs to {}", omitted.join(", "));
+    Err(Failure::new(Code::Usage, message).hint(format!(
+        "list every chunkserver's directory; for servers that were removed or are lost, add --without {}",
+        omitted.join(" --without ")
+    )))
 }
 
 /// Replicas and findings collected from the data directories.

@@ -227,6 +227,11 @@ fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_direct
     let mut shell = Shell::new(scene.cluster.directory());
     let addresses = scene.cluster.endpoints().to_vec();
     shell.set("TIDEWATER_ENDPOINT", addresses.join(","));
+    let partial = "tidewater debug rebuild-table --out partial $(grep -L '\"server\": 2' */identity.json | xargs dirname)";
+    assert_eq!(shell.code_of(partial), Some(2), "{}", shell.printed());
+    assert!(shell.printed().contains("add --without s2"), "{}", shell.printed());
+    shell.run(&format!("{partial} --without s2"));
+
     let commands = shown(REBUILD, &scene);
     let mut commands = commands.iter().map(|text| text.replace("127.0.0.1:7401", &addresses[0]));
     for _ in 0..2 {

@@ -186,7 +186,10 @@ impl Commands {
         self.check("debug verify-store", &[directory]);
         let out = self.cluster.directory().join("rebuilt");
         let out = out.to_str().expect("UTF-8").to_owned();
-        self.check("debug rebuild-table", &["--out", &out, directory]);
+        self.check(
+            "debug rebuild-table",
+            &["--out", &out, "--without=s1", "--without=s2", directory],
+        );
         self.cluster.kill(Daemon::Meta(0)).expect("killed");
         let directory = self.cluster.directory().join(Daemon::Meta(0).to_string());
         self.check("debug verify-meta", &[directory.to_str().expect("UTF-8")]);
