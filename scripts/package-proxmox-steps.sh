@@ -29,6 +29,7 @@ my ($function, @arguments) = map { m/(.*)/ } @ARGV;
 my $config = PVE::Storage::Plugin->parse_config('storage.cfg', "tidewater: tw\n\ttidewater-replicas 1\n");
 PVE::Storage->can($function)->($config, $function =~ m/activate/ ? \@arguments : @arguments);
 END
+  install -D -m 0644 /dev/stdin /etc/pve/pve-root-ca.pem <<<stand-in
   storage vdisk_alloc tw 100 raw vm-100-disk-0 1024
 }
 

@@ -64,6 +64,12 @@ fn disks_move_between_hosts_only_in_a_migration_or_after_a_death() {
 }
 
 #[test]
+fn clusters_with_the_same_storage_name_keep_their_disks_apart() {
+    let Some(cluster) = start(&[]) else { return };
+    prove(&cluster, "owners.t", &[], &[]);
+}
+
+#[test]
 #[ignore = "downloads udev and LVM; `make test-proxmox` runs it"]
 fn the_host_leaves_the_volume_groups_of_guests_alone() {
     let Some(cluster) = start(&["apt-get"]) else { return };

@@ -35,6 +35,12 @@ sub perform ($config, $call) {
     if (my ($method) = $name =~ m/\Aplugin->(\w+)\z/) {
         return [PVE::Storage::Custom::TidewaterPlugin->$method($call->{arguments}->@*)];
     }
+    if (my ($event) = $name =~ m/\Ahook->(\w+)\z/) {
+        my ($storeid, @unstored) = $call->{arguments}->@*;
+        my $options = $event eq 'update' ? {} : $config->{ids}{$storeid};
+        my $hook = "on_${event}_hook";
+        return [PVE::Storage::Custom::TidewaterPlugin->$hook($storeid, $options, @unstored)];
+    }
     my $function = PVE::Storage->can($name) or die "no function $name\n";
     return [$function->($config, map { opened($_) } $call->{arguments}->@*)];
 }
@@ -48,10 +54,13 @@ sub answer ($config, $call) {
 my $setup = untainted(decode_json(scalar(readline(STDIN))));
 require PVE::Cluster if $setup->{is_real};
 require PVE::Storage;
+my $config = PVE::Storage::Plugin->parse_config('storage.cfg', $setup->{config});
 {
     no warnings qw(once redefine); ## no critic (ProhibitNoWarnings)
     %Tidewater::Proxmox::Command::ENVIRONMENT = $setup->{environment}->%*;
     *PVE::RESTEnvironment::is_worker = sub (@) { return $setup->{is_task} };
+    *PVE::Storage::config = sub () { return $config };
+    $Tidewater::Proxmox::Owner::CA_FILE = '/run/pve-root-ca.pem';
     # A busy machine can take longer than the plugin allows a query.
     $Tidewater::Proxmox::Command::QUERY_SECONDS = 60 if !$setup->{keeps_deadline};
     # The tests wait for a guest's exit themselves.
@@ -61,7 +70,6 @@ require PVE::Storage;
         if $setup->{silence_seconds};
 }
 local $ENV{PATH} = $setup->{environment}{PATH};
-my $config = PVE::Storage::Plugin->parse_config('storage.cfg', $setup->{config});
 
 STDOUT->autoflush(1);
 say encode_json({ results => [] });

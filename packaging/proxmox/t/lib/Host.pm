@@ -59,10 +59,12 @@ my sub storage_config (%storages) {
 
 # The settings are `storages`, with options by storage ID, shorter `idle_seconds` and `silence_seconds`, and `is_task`
 # if the calls come from one of Proxmox's tasks instead of a daemon. `keeps_deadline` keeps the short one of queries.
+# `cluster` names another Proxmox cluster than the default one.
 sub start ($class, $name, %settings) {
     my $sources = $ENV{TIDEWATER_PROXMOX_SOURCES};
     my @libraries = ("$ROOT/lib", "$ROOT/t/fake");
     my $prepare = "mount -t tmpfs run /run && mkdir /run/lock && hostname $name";
+    $prepare .= ' && echo ' . ($settings{cluster} // 'default') . ' >/run/pve-root-ca.pem';
     if ($sources) {
         @libraries = ("$ROOT/t/stubs", map { "$sources/$_/src" } qw(pve-storage pve-common));
         # Proxmox finds the plugin where its package would install it.
@@ -90,7 +92,7 @@ sub _send ($self, $message) {
     return;
 }
 
-# Starts a function of PVE::Storage without its first argument, or `plugin->METHOD`.
+# Starts a function of PVE::Storage without its first argument, `plugin->METHOD`, or `hook->EVENT` for a storage ID.
 sub begin ($self, $function, @arguments) {
     my %call = (function => $function, arguments => \@arguments);
     return $self->_send({ %call, migrated_from => $self->{migrated_from} });

@@ -38,6 +38,12 @@ sub prefix ($storeid, $scfg) {
     return validated('prefix', $scfg->{'tidewater-prefix'} // "pve/$storeid/", $PREFIX_PATTERN);
 }
 
+# The flags of `volume create` for a storage's volumes.
+sub replica_flags ($scfg) {
+    my $replicas = $scfg->{'tidewater-replicas'} // return;
+    return '--replicas=' . validated('tidewater-replicas', $replicas, qr/[0-9]+/);
+}
+
 sub new ($class, $storeid, $scfg, $volname) {
     my ($name, $template) = split_volname($volname);
     my $self = {

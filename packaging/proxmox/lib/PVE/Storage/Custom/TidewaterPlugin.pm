@@ -14,6 +14,7 @@ use Time::Local qw(timegm_modern);
 use Tidewater::Proxmox::Command qw(attempt query tidewater);
 use Tidewater::Proxmox::Device;
 use Tidewater::Proxmox::Disk;
+use Tidewater::Proxmox::Owner;
 use Tidewater::Proxmox::Stream;
 
 my $API_VERSION = 15;
@@ -36,6 +37,12 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'tidewater';
 
 my sub disk ($storeid, $scfg, $volname) {
     return Tidewater::Proxmox::Disk->new($storeid, $scfg, $volname);
+}
+
+# A disk that is about to be renamed, or to lose data. Guests start without this check, so that it never stops a failover.
+my sub own_disk ($storeid, $scfg, $volname) {
+    Tidewater::Proxmox::Owner::check($storeid, $scfg);
+    return disk($storeid, $scfg, $volname);
 }
 
 # Validates a number, which also untaints it.
@@ -87,7 +94,8 @@ sub plugindata ($class, @) {
     return {
         content => [{ images => 1, rootdir => 1 }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
-        'sensitive-properties' => {},
+        # Proxmox passes these to the hooks, and does not store them.
+        'sensitive-properties' => { 'tidewater-adopt' => 1 },
     };
 }
 
@@ -99,6 +107,10 @@ sub properties ($class, @) {
             type => 'string',
             pattern => $Tidewater::Proxmox::Disk::PREFIX_PATTERN,
             maxLength => 100,
+        },
+        'tidewater-adopt' => {
+            description => 'Take over the prefix and its disks from their previous owner.',
+            type => 'boolean',
         },
         'tidewater-replicas' => {
             description => "Replicas of new volumes. The default is the cluster's.",
@@ -132,8 +144,20 @@ sub options ($class, @) {
     };
 }
 
-sub on_add_hook ($class, $storeid, $scfg, @) {
-    query($scfg, ['status']) if !$scfg->{disable};
+sub on_add_hook ($class, $storeid, $scfg, %unstored) {
+    return Tidewater::Proxmox::Owner::adopt($storeid, $scfg) if $unstored{'tidewater-adopt'};
+    return Tidewater::Proxmox::Owner::claim_unused($storeid, $scfg);
+}
+
+sub on_update_hook ($class, $storeid, $changes, %unstored) {
+    return if !$unstored{'tidewater-adopt'};
+    my $scfg = PVE::Storage::config()->{ids}{$storeid};
+    return Tidewater::Proxmox::Owner::adopt($storeid, { %$scfg, %$changes });
+}
+
+# A storage must be removable while its cluster is unreachable.
+sub on_delete_hook ($class, $storeid, $scfg, @) {
+    eval { Tidewater::Proxmox::Owner::release($storeid, $scfg); 1 } or warn $@;
     return;
 }
 
@@ -151,6 +175,9 @@ sub get_identity ($class, $scfg, $storeid, @) {
 
 sub status ($class, $storeid, $scfg, @) {
     my ($status, $cluster) = query($scfg, ['status'], [qw(cluster info)]);
+    # `pvestatd` calls this soon after an upgrade, also for a storage without disks. Listing the disks reports a refusal.
+    state %is_claimed;
+    $is_claimed{$storeid} ||= eval { Tidewater::Proxmox::Owner::claim($storeid, $scfg); 1 };
     my $replicas = number($scfg->{'tidewater-replicas'} // $cluster->{defaultReplicas} // 3);
     my $usable = sub ($field) {
         return int(sum0(map { number($_->{$field}) } $status->{tiers}->@*) / $replicas);
@@ -162,6 +189,7 @@ sub status ($class, $storeid, $scfg, @) {
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
     my ($list) = query($scfg, [qw(volume list)]);
+    Tidewater::Proxmox::Owner::check($storeid, $scfg, $list->{items});
     my @images;
     for my $volume ($list->{items}->@*) {
         my $disk = Tidewater::Proxmox::Disk->from_volume($storeid, $scfg, $volume) // next;
@@ -215,13 +243,14 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kibibytes, @) 
     my $disk = disk($storeid, $scfg, $name);
     # Proxmox computes some sizes in floating point.
     my $bytes = whole_blocks(sprintf('%.0f', $kibibytes * 1024));
-    my @replicas = map { '--replicas=' . number($_) } $scfg->{'tidewater-replicas'} // ();
+    my @replicas = Tidewater::Proxmox::Disk::replica_flags($scfg);
+    Tidewater::Proxmox::Owner::claim($storeid, $scfg);
     tidewater($scfg, qw(volume create), $disk->volume, "--size=$bytes", @replicas);
     return $disk->volname;
 }
 
 sub free_image ($class, $storeid, $scfg, $volname, @) {
-    my $disk = disk($storeid, $scfg, $volname);
+    my $disk = own_disk($storeid, $scfg, $volname);
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     release_all($disk);
     my ($snapshots, $failure) = attempt($scfg, qw(snapshot list), $disk->volume);
@@ -240,7 +269,7 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
 }
 
 sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
-    my $disk = disk($storeid, $scfg, $volname);
+    my $disk = own_disk($storeid, $scfg, $volname);
     my $renamed = $disk->renamed($name || $class->find_free_diskname($storeid, $scfg, $vmid, 'raw'));
     die "a rename cannot create or undo a template\n" if $renamed->is_template != $disk->is_template;
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
@@ -272,7 +301,7 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
 # Templates
 
 sub create_base ($class, $storeid, $scfg, $volname, @) {
-    my $disk = disk($storeid, $scfg, $volname);
+    my $disk = own_disk($storeid, $scfg, $volname);
     die "volume '$volname' is already a template\n" if $disk->is_template;
     my $template = $disk->renamed($disk->name =~ s/\Avm-/base-/r);
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
@@ -328,7 +357,7 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
 }
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
-    my $disk = disk($storeid, $scfg, $volname);
+    my $disk = own_disk($storeid, $scfg, $volname);
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     Tidewater::Proxmox::Device::release($disk, undef);
     Tidewater::Proxmox::Device::fence_dead_hosts($disk);
@@ -337,7 +366,7 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
-    my $disk = disk($storeid, $scfg, $volname);
+    my $disk = own_disk($storeid, $scfg, $volname);
     my $snapshot = $disk->snapshot($snapname);
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     Tidewater::Proxmox::Device::release($disk, $snapname);
