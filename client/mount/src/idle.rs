@@ -4,10 +4,12 @@ use std::{
     convert::Infallible,
     fs::File,
     future::pending,
+    path::Path,
     process::Stdio,
     time::{Duration, Instant},
 };
 
+use rustix::process::{FlockType, fcntl_getlk};
 use tokio::time::sleep;
 
 use crate::{
@@ -16,7 +18,7 @@ use crate::{
     exports::Exports,
     helper::Task,
     opener::Opener,
-    registry::{Entry, file},
+    registry::{Entry, Record, file},
     sys::blocking,
     target::Target,
 };
@@ -46,9 +48,15 @@ pub(crate) fn release(entry: &Entry, target: &Target, renewal: Option<&str>) -> 
     control::release(target)
 }
 
-/// Detaches the device once it has had no request, no opener and no renewal for `limit`.
-pub(crate) async fn watch(entry: &Entry, exports: &Exports, limit: Option<Duration>) -> Infallible {
-    let Some(limit) = limit else { return pending().await };
+/// Whether a process holds a POSIX lock on the file. Unlike a process id in the file, a lock cannot outlive its process.
+fn is_locked(path: &Path) -> bool {
+    let Ok(file) = File::open(path) else { return false };
+    matches!(fcntl_getlk(file, &FlockType::WriteLock.into()), Ok(Some(_)))
+}
+
+/// Detaches the device once it has had no request, no opener, no locked file and no renewal for the record's idle time.
+pub(crate) async fn watch(entry: &Entry, exports: &Exports, record: &Record) -> Infallible {
+    let Some(limit) = record.detach_idle else { return pending().await };
     let target = &exports.targets[0];
     let activity = || (exports.disks[0].requests(), entry.text(file::RENEWED));
     let mut last_activity = activity();
@@ -58,7 +66,8 @@ pub(crate) async fn watch(entry: &Entry, exports: &Exports, limit: Option<Durati
         sleep(TICK).await;
         let current = activity();
         opener = opener.filter(Opener::is_open);
-        if current != last_activity || opener.is_some() {
+        let is_kept = record.keep_while_locked.as_deref().is_some_and(is_locked);
+        if current != last_activity || opener.is_some() || is_kept {
             last_activity = current;
             used_at = Instant::now();
         }

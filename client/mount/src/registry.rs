@@ -87,6 +87,8 @@ pub(crate) struct Record {
     pub(crate) link: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) detach_idle: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keep_while_locked: Option<PathBuf>,
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,

@@ -57,6 +57,8 @@ pub struct Request {
     pub link: Option<PathBuf>,
     /// How long a raw device may be unused before it is detached.
     pub detach_idle: Option<Duration>,
+    /// The absolute path of a file, such as QEMU's pid file, whose POSIX lock counts as a use of the raw device.
+    pub keep_while_locked: Option<PathBuf>,
     /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
     pub holder: Option<Holder>,
     /// See [`Open::threads`]. The default follows the load.
@@ -78,6 +80,7 @@ impl Request {
             waits_for_space: false,
             link: None,
             detach_idle: None,
+            keep_while_locked: None,
             holder: None,
             threads: None,
             secret: None,

@@ -240,6 +240,7 @@ impl Server {
                 link,
                 is_backup: false,
                 detach_idle: request.detach_idle.filter(|_| is_raw),
+                keep_while_locked: request.keep_while_locked.clone(),
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
             };
@@ -350,7 +351,7 @@ impl Server {
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
             never = watch_attachment(&entry, disk, losses, exports.pace) => match never {},
             never = handover::follow(&exports) => match never {},
-            never = idle::watch(&entry, &exports, record.detach_idle) => match never {},
+            never = idle::watch(&entry, &exports, &record) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
             never = thaw_abandoned(&entry, &exports), if is_alone => match never {},
             never = watch_stalls(&entry, &record, disk), if is_alone => match never {},

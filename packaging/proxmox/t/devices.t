@@ -63,6 +63,23 @@ subtest 'an unused device frees its volume, and its path never leads to the next
     wait_for('the last detaches', sub { !$hasty->devices });
 };
 
+subtest "a disk is not idle while its guest's QEMU runs, as a TPM's in a long migration" => sub {
+    my ($tpm, $unrelated) = map { allocate($_) } 111, 112;
+    my $path = $host->activate($tpm);
+    my $qemu = $hasty->run_as_qemu(111);
+    $hasty->activate_from($host, $tpm);
+    kill('KILL', $hasty->device_at($path)->{serverPid});
+    # The idle time of a later device ends twice meanwhile.
+    for (1 .. 2) {
+        $hasty->activate($unrelated);
+        wait_for('the idle detach of another guest', sub { !holders(112) });
+    }
+    ok($hasty->write_block($path, 'arrived'), 'also after a restart of its server');
+    $host->deactivate($tpm);
+    $hasty->stop($qemu);
+    wait_for('the idle detach, despite the stale pid file', sub { !holders(111) });
+};
+
 subtest 'a restore can fill a disk that it has activated long before' => sub {
     my $task = Host->start('pve4', idle_seconds => 3, is_task => 1);
     my $disk = allocate(110);

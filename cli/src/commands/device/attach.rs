@@ -1,6 +1,9 @@
 //! `tidewater volume device attach`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{self, PathBuf},
+    time::Duration,
+};
 
 use clap::builder::NonEmptyStringValueParser;
 use tidewater_mount::{Options, Partitions, Request};
@@ -50,8 +53,14 @@ pub(crate) struct Args {
     /// Detach the device once nothing has used it for this long, at least 1s
     #[arg(long, value_name = "DURATION")]
     detach_idle: Option<Span>,
-    /// Create no devices for the partitions, as suits the disk of a guest
-    #[arg(long)]
+    /// Count the device as used while a process has a POSIX lock on this file, as QEMU has on its pid file
+    #[arg(long, value_name = "FILE", requires = "detach_idle")]
+    keep_while_locked: Option<PathBuf>,
+    /// Create devices for the partitions, and let udev probe them, so that this host may activate their LVM volumes
+    #[arg(long, conflicts_with = "accept_handover")]
+    partitions: bool,
+    /// Create no devices for the partitions, and hide the device from udev (the default)
+    #[arg(long, conflicts_with = "partitions")]
     no_partitions: bool,
     #[command(flatten)]
     scope: ScopeFlags,
@@ -69,6 +78,8 @@ impl Args {
         request.waits_for_space = self.wait_for_space;
         request.link.clone_from(&self.link);
         request.detach_idle = self.detach_idle.map(|idle| idle.0);
+        let locked = self.keep_while_locked.as_deref().map(path::absolute).transpose();
+        request.keep_while_locked = locked.map_err(anyhow::Error::from)?;
         if let Some(program) = &self.program {
             let holder = request.holder.get_or_insert_default();
             holder.program.clone_from(program);

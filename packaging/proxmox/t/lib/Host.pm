@@ -170,6 +170,22 @@ sub keep_open ($self, $path) {
     return $pid;
 }
 
+# Starts a process that only locks the pid file of a guest, as QEMU does.
+sub run_as_qemu ($self, $vmid) {
+    my $path = "/run/qemu-server/$vmid.pid";
+    $self->shell('mkdir -p /run/qemu-server');
+    # A `struct flock` with only its type set covers the entire file.
+    my $script = <<~'END';
+        open(my $file, '>', shift) or die $!;
+        fcntl($file, F_SETLK, my $lock = pack('s x62', F_WRLCK)) or die $!;
+        syswrite($file, "$$\n");
+        sleep;
+        END
+    my $pid = $self->spawn(qw(perl -MFcntl -e), $script, $path);
+    wait_for("the lock on $path", sub { defined($self->try_shell("test -s $path")) });
+    return $pid;
+}
+
 # Writes a word to a block of a device, bypassing the page cache. Returns whether that succeeded.
 sub write_block ($self, $path, $word, $block = 0) {
     my $dd = "dd of=$path bs=4k seek=$block oflag=direct conv=sync,fsync status=none";

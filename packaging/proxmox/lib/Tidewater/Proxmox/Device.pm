@@ -51,6 +51,8 @@ my sub attach_command ($disk, $snapname) {
             '--accept-handover',
             '--wait-for-space',
             "--take-over-after=${SILENCE_SECONDS}s",
+            # In a live migration, the destination's swtpm opens its disk only when the guest arrives.
+            '--keep-while-locked=/run/qemu-server/' . $disk->owner . '.pid',
         );
     return (
         qw(volume device attach),
