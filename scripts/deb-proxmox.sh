@@ -16,7 +16,6 @@ umask 022
 chmod 0755 "$stage"
 
 (cd "$files/lib" && find . -name '*.pm' -exec install -D -m 0644 {} "$stage/usr/share/perl5/{}" \;)
-install -D -m 0644 -t "$stage/usr/lib/udev/rules.d" "$files"/*.rules
 install -D -m 0755 "$files/lvm-filter.sh" "$stage/usr/libexec/tidewater-proxmox/lvm-filter"
 install -D -m 0644 /dev/stdin "$stage/usr/lib/modules-load.d/tidewater-proxmox.conf" <<<nbd
 for unit in pve-guests pve-ha-lrm; do

@@ -32,6 +32,7 @@ if [ -n "$cache" ]; then
 fi
 mv "$partial" "$prefix/bin/tidewater"
 install -m 0755 "$root/packaging/libvirt/tidewater-qemu" "$prefix/bin/"
+install -D -m 0644 -t "$prefix/lib/udev/rules.d" "$root"/packaging/udev/*.rules
 
 mkdir -p "$prefix/sbin"
 for helper in mount.tidewater umount.tidewater; do ln -sf ../bin/tidewater "$prefix/sbin/$helper"; done

@@ -141,7 +141,7 @@ pub(super) struct ServerFlags {
 /// Flags shared by `volume mount` and `volume device attach`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeFlags {
-    /// Attach the volume read-only
+    /// Attach the volume read-only, and exclude writers
     #[arg(long)]
     read_only: bool,
     /// Fence the volume's current writer instead of failing
@@ -254,6 +254,8 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
     let driver = args.mounting.driver.select().map_err(failed("mount", &args.name))?;
     let mut options = args.mounting.options(driver);
     options.partitions = args.partition.choice();
+    // A snapshot may hold set-user-ID programs that have since been patched or removed.
+    options.is_untrusted = args.name.contains('@');
     let request = args.serving.request(args.name, Some(args.directory));
     serve_mount(context, &args.serving.server, request, &options).await
 }
@@ -325,7 +327,7 @@ pub(super) async fn serve(
         let is_refused = request.read_only && matches!(error, Error::Open(_));
         match failed(error) {
             failure if is_refused && failure.code == Code::Conflict => failure.hint(
-                "beside a writer, a read-only mount would return wrong data; mount a snapshot instead",
+                "beside a writer, a read-only mount or device would return wrong data; use a snapshot instead",
             ),
             failure => failure,
         }

@@ -57,7 +57,7 @@ fn attach_image(host: &Host, table: &str) -> String {
     fs::write(host.path("table"), table).expect("written");
     host.shell().run("truncate -s 400M image && PATH=$PATH:/usr/sbin sfdisk -q image <table");
     host.ok("volume import ./image v --replicas 1");
-    text(&host.ok("volume device attach v").json()["device"]).to_owned()
+    text(&host.ok("volume device attach v --partitions").json()["device"]).to_owned()
 }
 
 /// Backs up a mounted volume `v` with the file `a`, unmounts it, and returns the backup's id.
@@ -142,7 +142,7 @@ fn writes_to_a_logical_partition_stay_inside_it_through_a_resize_and_a_kill() {
     tool::run("fstrim", &[&host.path("m")]);
     host.ok("volume unmount ./m");
 
-    let attached = host.ok("volume device attach v").json();
+    let attached = host.ok("volume device attach v --partitions").json();
     let device = text(&attached["device"]);
     tool::run("e2fsck", &["-fn", &format!("{device}p5")]);
     for number in neighbours {
@@ -152,9 +152,11 @@ fn writes_to_a_logical_partition_stay_inside_it_through_a_resize_and_a_kill() {
         assert!(found == noise(number, MIB / 2), "partition {number} has changed");
     }
     host.ok("volume device detach v");
-    let attached = host.ok("volume device attach v --no-partitions").json();
-    assert!(!Path::new(&format!("{}p5", text(&attached["device"]))).exists());
-    host.ok("volume device detach v");
+    for attach in ["volume device attach v", "volume device attach v --no-partitions"] {
+        let attached = host.ok(attach).json();
+        assert!(!Path::new(&format!("{}p5", text(&attached["device"]))).exists(), "{attach}");
+        host.ok("volume device detach v");
+    }
     host.ok("volume mount v ./m --partition 5 --read-only");
     assert_holds(&host.path("m/a"), &noise(0, MIB));
     host.ok("volume unmount ./m");

@@ -289,6 +289,7 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
 
     let attached = host.ok(&format!("volume device attach {VOLUME} --read-only")).json();
     tool::run("e2fsck", &["-fn", text(&attached["device"])]);
+    host.ok(&format!("volume device detach {VOLUME}"));
     host.ok(&format!("volume mount {VOLUME} ./m"));
     for (path, model) in paths.iter().zip(models) {
         assert!(fs::read(path).expect("readable") == model, "{path}");

@@ -49,6 +49,7 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/share/tidewater/grafana-dashboard.json",
         "etc/libvirt/hooks/qemu.d/tidewater",
         "usr/bin/tidewater-qemu",
+        "usr/lib/udev/rules.d/59-tidewater.rules",
         "usr/sbin/mount.tidewater",
         "usr/sbin/umount.tidewater",
         "lib/systemd/system/tidewater-backup@.service",

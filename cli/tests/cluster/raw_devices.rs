@@ -2,6 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _, thread};
 
+use rustix::fs::StatVfsMountFlags as Flags;
 use serde_json::Value;
 use tidewater_cli::harness::{ClusterSpec, DeviceSpec};
 
@@ -83,4 +84,41 @@ fn a_link_replaces_no_file_and_no_link_of_another_device() {
     for flags in ["--take-over-after 1s", "--detach-idle 0s", "--own-scope --stop-after guests"] {
         host.run(&format!("volume device attach a {flags}")).expect_code(2);
     }
+}
+
+#[test]
+fn a_read_only_device_excludes_writers_unless_it_shows_a_snapshot() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 16);
+    host.ok("volume device attach v");
+    let refused = host.run("volume device attach v --read-only").expect_code(4);
+    assert!(refused.stderr.contains("use a snapshot"), "{}", refused.stderr);
+    host.ok("snapshot create v@s");
+    host.ok("volume device attach v@s --read-only");
+    host.ok("volume device detach v@s");
+    host.ok("volume device detach v");
+    host.ok("volume device attach v --read-only");
+    host.run("volume device attach v").expect_code(4);
+}
+
+#[test]
+fn a_snapshot_runs_no_set_user_id_program_unless_its_options_allow_that() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    host.ok("volume mount v ./live --format");
+    host.ok("snapshot create v@s --freeze");
+    host.ok("volume mount v@s ./default");
+    host.ok("volume mount v@s ./trusted --mount-options suid,dev");
+    let restrictions = |name| {
+        let flags = rustix::fs::statvfs(host.path(name)).expect("mounted").f_flag;
+        flags & (Flags::NOSUID | Flags::NODEV)
+    };
+    assert_eq!(restrictions("default"), Flags::NOSUID | Flags::NODEV);
+    assert_eq!(["live", "trusted"].map(restrictions), [Flags::empty(); 2]);
 }

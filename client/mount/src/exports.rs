@@ -18,14 +18,18 @@ use crate::{
     options::{Driver, Options},
     overlay::Overlay,
     partition, report,
+    sys::blocking,
     target::{Source, Target, Usage},
+    udev,
 };
 
 /// Prefix of every [`Source::name`].
 pub(crate) const PREFIX: &str = "tidewater-";
 
-pub(crate) fn unique_name() -> String {
-    format!("{PREFIX}{:016x}", rand::random::<u64>())
+/// The [rules of udev](udev) recognise the devices to hide by these names.
+fn unique_name(usage: &Usage) -> String {
+    let mark = if usage.is_scanned { "scanned-" } else { "" };
+    format!("{PREFIX}{mark}{:016x}", rand::random::<u64>())
 }
 
 /// How often a server looks for changes.
@@ -91,7 +95,14 @@ impl Exports {
     }
 
     pub(crate) async fn serve(volumes: Vec<(Disk, Usage)>, options: &Options) -> Result<Self> {
-        let target = |usage| Target { source: Source { name: unique_name(), nbd: None }, usage };
+        // A container may see the host's udev without being allowed to configure it.
+        if let Err(error) = blocking(udev::install_rules).await {
+            tracing::warn!(%error, "cannot install the rules that hide the device from udev");
+        }
+        let target = |usage: Usage| Target {
+            source: Source { name: unique_name(&usage), nbd: None },
+            usage,
+        };
         let (disks, targets) = volumes
             .into_iter()
             .map(|(disk, usage)| (disk.within(usage.partition), target(usage)))
@@ -141,10 +152,12 @@ impl Exports {
 
     /// Reports a volume's new size to the kernel. A loop device must then be resized by a helper.
     pub(crate) async fn resize(&self, index: usize, size: u64) -> io::Result<()> {
-        match &self.fuse {
-            Some(fuse) => fuse.resized(index, size),
-            None => self.devices[index].resize(size, &self.disks[index]).await,
+        if let Some(fuse) = &self.fuse {
+            return fuse.resized(index, size);
         }
+        self.devices[index].resize(size, &self.disks[index]).await?;
+        partition::devices::hide(&self.targets[index], self.helper).await;
+        Ok(())
     }
 
     /// Waits until every file system is unmounted in all namespaces, and every raw device is detached.

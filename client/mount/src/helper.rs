@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use crate::{
     bind, control,
     error::{Context as _, Error, Result},
-    freeze, grow, handover, idle, keeper, nbd,
+    freeze, grow, handover, idle, keeper, nbd, partition,
     registry::{Entry, Role},
     server, shared,
     supervisor::init,
     sys::{blocking, outlive_caller},
-    target::Target,
+    target::{Source, Target},
     trim,
 };
 
@@ -73,6 +73,8 @@ pub(crate) enum Task {
         target: Target,
         renewal: Option<String>,
     },
+    /// Removes the devices of the raw device's partitions.
+    RemovePartitions(Source),
     /// Drops the page cache of the raw device.
     DropCache(Target),
     /// Grows the device and its file system, which may be in the namespaces of another process.
@@ -142,6 +144,7 @@ impl Task {
             Self::ReleaseIdle { entry, target, renewal } => {
                 idle::release(entry, target, renewal.as_deref())
             }
+            Self::RemovePartitions(source) => partition::devices::remove(source),
             Self::DropCache(target) => handover::drop_cache(target),
             Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),
             Self::Freeze(entry) => freeze::hold(entry),

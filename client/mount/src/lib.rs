@@ -49,6 +49,7 @@ mod supervisor;
 mod sys;
 mod target;
 mod trim;
+mod udev;
 
 pub use backup::serve_backup;
 pub use bind::{Capacity, Count, is_mount_point, unbind};

@@ -11,7 +11,10 @@ use std::{
 
 use rustix::fs::{Mode, OFlags, major, minor};
 
-use crate::{partition::Partition, sys::ioctl};
+use crate::{
+    partition::{self, Partition},
+    sys::ioctl,
+};
 
 // From linux/loop.h.
 const LOOP_CTL_GET_FREE: u32 = 0x4c82;
@@ -21,9 +24,6 @@ const LOOP_CONFIGURE: u32 = 0x4c0a;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const LO_FLAGS_PARTSCAN: u32 = 8;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
-// From linux/blkpg.h.
-const BLKPG: u32 = 0x1269;
-const BLKPG_ADD_PARTITION: u32 = 1;
 /// Another process may take a free loop device first.
 const LOOP_TRIES: usize = 64;
 
@@ -35,38 +35,6 @@ struct LoopConfig {
     before_flags: [u8; 52],
     flags: u32,
     after_flags: [u8; 240],
-}
-
-/// `struct blkpg_ioctl_arg`.
-#[repr(C)]
-struct PartitionRequest<'a> {
-    operation: u32,
-    flags: u32,
-    data_bytes: u32,
-    data: &'a PartitionData,
-}
-
-/// `struct blkpg_partition`.
-#[repr(C)]
-struct PartitionData {
-    offset: u64,
-    size_bytes: u64,
-    number: u32,
-    names: [u8; 128],
-}
-
-/// Creates the partitions' devices on a kernel that cannot parse their table, as in many microVMs.
-fn add_partitions(device: &File, partitions: &[Partition]) {
-    for &Partition { number, offset, size_bytes } in partitions {
-        let request = PartitionRequest {
-            operation: BLKPG_ADD_PARTITION,
-            flags: 0,
-            data_bytes: size_of::<PartitionData>() as u32,
-            data: &PartitionData { offset, size_bytes, number, names: [0; 128] },
-        };
-        // The kernel refuses a partition that it already has, or that overlaps another.
-        drop(ioctl(device, BLKPG, (&raw const request).expose_provenance()));
-    }
 }
 
 /// Attaches a loop device to the file `name` in the directory that is this process's standard input. With
@@ -100,7 +68,7 @@ pub(crate) fn attach(
             Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO)) => {}
             Err(error) => return Err(error),
             Ok(device) => {
-                add_partitions(&device, partitions.unwrap_or_default());
+                partition::devices::add(&device, partitions.unwrap_or_default());
                 return Ok((device, path));
             }
         }

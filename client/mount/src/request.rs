@@ -41,7 +41,7 @@ pub struct Request {
     pub volume: String,
     /// The mount point, which is created if it is missing, or `None` for a raw device.
     pub directory: Option<PathBuf>,
-    /// Whether to attach the volume read-only.
+    /// Whether to attach the volume read-only, which excludes writers.
     pub read_only: bool,
     /// Whether to fence another holder instead of failing.
     pub take_over: bool,

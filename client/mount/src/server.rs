@@ -209,8 +209,9 @@ impl Server {
             request.threads,
             pace.watching_if(is_movable),
         )?;
-        // A file system caches its metadata, which a writer would make stale.
-        let open = if directory.is_some() { open.excluding_writers() } else { open };
+        // The kernel caches blocks and a file system's metadata, which a writer would make stale.
+        let excludes_writers = request.read_only || !is_raw;
+        let open = if excludes_writers { open.excluding_writers() } else { open };
         let open = if is_movable { open.accepting_handover() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);
@@ -253,6 +254,7 @@ impl Server {
             entry.set_record(&record).context(entry.recording())?;
             entry.announce(Role::Server, true).context(entry.recording())?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
+            partition::devices::hide(&record.target, options.helper).await;
             // An attempt to grow the file system may have failed, and has then been undone.
             drop(entry.overwrite(file::WRITE_FAILED, ""));
             Ok((record, exports))
@@ -381,9 +383,14 @@ async fn export(
         exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
     } else {
         // A partition has a page cache of its own, which a handover would leave stale.
-        let scans = options.partitions != Partitions::Ignore && !request.is_movable;
-        let partitions = if scans { partition::scan(volume).await } else { None };
-        let usage = Usage { read_only: volume.info().read_only, partitions, ..Usage::default() };
+        let is_scanned = options.partitions != Partitions::Ignore && !request.is_movable;
+        let partitions = if is_scanned { partition::scan(volume).await } else { None };
+        let usage = Usage {
+            read_only: volume.info().read_only,
+            is_scanned,
+            partitions,
+            ..Usage::default()
+        };
         (Disk::new(Some(volume.clone())).movable_if(request.is_movable), usage)
     };
     let disk = disk.waiting_for_space_if(request.waits_for_space);

@@ -75,6 +75,9 @@ pub(crate) struct Usage {
     /// Whether set-user-ID programs and device nodes have no effect.
     #[serde(default)]
     pub(crate) is_untrusted: bool,
+    /// Whether the raw device shows its partitions, and lets udev probe it.
+    #[serde(default)]
+    pub(crate) is_scanned: bool,
     /// The partition that is mounted. The block device covers nothing else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<Partition>,

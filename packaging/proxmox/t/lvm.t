@@ -8,9 +8,11 @@ use lib "$Bin/lib";
 
 use Test::More;
 
-use Host;
+use Host qw(cli);
 
 my $host = Host->start('pve1');
+# The host has udev, but not Tidewater's rules, which its first device therefore installs.
+$host->shell('mkdir /run/udev');
 my $path = $host->activate(scalar($host->call('vdisk_alloc', 'tw', 100, 'raw', undef, 32 << 10)));
 my $device = $host->device_at($path)->{device};
 
@@ -27,7 +29,7 @@ $host->shell(<<~"END");
     vgcreate --driverloaded n guest $device 2>&1
     END
 
-sub properties () {
+sub properties ($device) {
     return $host->shell("udevadm test --action=change /sys/block/\$(basename $device) 2>/dev/null");
 }
 
@@ -35,9 +37,7 @@ sub volume_groups () {
     return $host->shell('vgs --driverloaded n --noheadings -o vg_name 2>/dev/null');
 }
 
-like(properties(), qr/ID_FS_TYPE=LVM2_member/, 'without the rule, udev would start an activation');
-$host->shell("cp $Bin/../*.rules /run/udev/rules.d/");
-unlike(properties(), qr/ID_FS_TYPE/);
+unlike(properties($device), qr/ID_FS_TYPE/);
 
 my %configurations = (
     Debian => 'true',
@@ -53,5 +53,19 @@ for my $name (sort keys %configurations) {
     ok($host->shell('cat $LVM_SYSTEM_DIR/lvm.conf') eq $original, 'and its removal restores the file');
 }
 $host->shell('umount /dev');
+
+my $PROBED = qr/ID_FS_TYPE=LVM2_member/;
+my $kubelet = '/run/kubelet/plugins/kubernetes.io/csi/volumeDevices/claim/dev';
+$host->shell("mkdir -p $kubelet; cp -a $device $kubelet/pod; cp -a $device /run/unrelated");
+for my $source ("--read-only $device", "$kubelet/pod", '/run/unrelated') {
+    my $stacked = $host->shell("losetup --find --show $source");
+    my $is_probed = properties($stacked) =~ $PROBED;
+    $host->shell("losetup --detach $stacked");
+    is(!!$is_probed, $source eq '/run/unrelated', "a loop device on $source");
+}
+
+cli('snapshot create pve/tw/vm-100-disk-0@copy');
+my $shown = $host->shell('tidewater volume device attach pve/tw/vm-100-disk-0@copy --partitions -o name');
+like(properties($shown), $PROBED, 'with --partitions, udev would start an activation');
 
 done_testing();

@@ -25,6 +25,7 @@ const IDLE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[group(id = "device")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Args {
     /// Volume name, or VOLUME@SNAPSHOT
     name: String,
@@ -102,7 +103,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         }
     }
     let mut options = Options::new(driver, helper::command);
-    options.partitions = if args.no_partitions { Partitions::Ignore } else { Partitions::Detect };
+    options.partitions = if args.partitions { Partitions::Detect } else { Partitions::Ignore };
     serve(context, &args.serving.server, &args.scope, request, &options, |server| {
         context.output.one(&DeviceView::from(server.describe()))
     })

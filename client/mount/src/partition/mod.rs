@@ -3,6 +3,7 @@
 //! A mount's block device covers only that partition. So the journal's replay, freezing and unmounting work as for any
 //! volume, with either driver, and the kernel needs no support for partition tables.
 
+pub(crate) mod devices;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,8 @@ pub enum Partitions {
     /// Uses the entire volume.
     #[default]
     Ignore,
-    /// A mount uses the largest partition with a file system, and a raw device gets a device for each partition.
+    /// A mount uses the largest partition with a file system, and a raw device gets a device for each partition and is
+    /// probed by udev.
     Detect,
     /// A mount uses the partition with this number.
     Select(u32),
@@ -114,7 +116,10 @@ async fn largest_file_system(
         }
     }
     let reason = format!("no partition has a known file system; {}", describe(all));
-    Err(Error::with_hint(reason, "choose one with --partition; LVM and LUKS need a raw device"))
+    Err(Error::with_hint(
+        reason,
+        "choose one with --partition; LVM and LUKS need a raw device with --partitions",
+    ))
 }
 
 pub(crate) fn describe(all: &[Partition]) -> String {

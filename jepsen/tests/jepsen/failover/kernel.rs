@@ -82,6 +82,23 @@ await '[ -z "$(field state)" ]'
 [ -L /tmp/link ]
 [ ! -e /tmp/link ]
 
+# The driver reads the partition table at the first open after an attach or a resize.
+tidewater volume create parted --size 8MiB
+device=$(tidewater volume device attach parted -o name)
+printf '\0\0\0\0\203\0\0\0\0\10\0\0\0\10\0\0' | dd of="$device" bs=1 seek=446
+printf '\125\252' | dd of="$device" bs=1 seek=510 conv=fsync
+tidewater volume device detach parted --timeout 1m
+device=$(tidewater volume device attach parted --partitions -o name)
+[ -e "${device}p1" ]
+tidewater volume device detach parted --timeout 1m
+device=$(tidewater volume device attach parted -o name)
+has_size() { [ "$(blockdev --getsize64 "$device")" = "$1" ]; }
+await 'has_size 8388608 && [ ! -e "${device}p1" ]'
+tidewater volume resize parted 16MiB
+await 'has_size 16777216'
+await 'has_size 16777216 && [ ! -e "${device}p1" ]'
+tidewater volume device detach parted --timeout 1m
+
 tidewater volume mount disk /mnt
 tidewater volume mount disk /second --take-over
 if tidewater volume unmount /mnt --timeout 1m; then false; fi

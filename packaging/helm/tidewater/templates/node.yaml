@@ -119,6 +119,8 @@ spec:
             {{- include "tidewater.nodeMounts" . | nindent 12 }}
             - {name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional}
             - {name: cgroup, mountPath: /host/cgroup, readOnly: true}
+            # For the rules that keep the node from activating LVM volumes in the pods' block devices.
+            - {name: udev-rules, mountPath: /run/udev/rules.d}
             - {name: scripts, mountPath: /etc/tidewater/scripts, readOnly: true}
       volumes:
         {{- include "tidewater.nodeVolumes" . | nindent 8 }}
@@ -126,5 +128,7 @@ spec:
           hostPath: {path: {{ quote $kubelet }}, type: Directory}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: udev-rules
+          hostPath: {path: /run/udev/rules.d, type: DirectoryOrCreate}
         - name: scripts
           configMap: {name: tidewater-scripts}

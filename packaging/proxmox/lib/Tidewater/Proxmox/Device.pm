@@ -57,7 +57,6 @@ my sub attach_command ($disk, $snapname) {
     return (
         qw(volume device attach),
         @source,
-        '--no-partitions',
         '--program=vm/' . $disk->owner,
         '--link=' . $disk->path($snapname),
         "--detach-idle=${IDLE_SECONDS}s",
