@@ -134,7 +134,7 @@ subtest 'a name that has passed to another disk gets a new device' => sub {
 
     like($hasty->error_of('rename_volume', $disk, 109, undef), qr/active on host 'pve1'/);
     like($hasty->error_of('vdisk_create_base', $disk), qr/active on host 'pve1'/);
-    cli('volume rename pve/tw/vm-108-disk-0 pve/tw/vm-109-disk-0');
+    cli('volume rename pve/tw/vm-108-disk-0 pve/tw/vm-109-disk-0 --force');
     is(allocate(108), $disk);
     is($host->read_block($host->activate($disk)), '');
     is($host->read_block($host->activate('tw:vm-109-disk-0')), 'later');

@@ -8,7 +8,7 @@ use lib "$Bin/lib";
 
 use Test::More;
 
-use Host qw(cli);
+use Host qw(cli wait_for);
 
 my $MIB = 1 << 20;
 my %storages = (
@@ -140,6 +140,16 @@ subtest 'a template outlives its linked clones, also those in the trash' => sub 
     is_deeply(volids('tw', 200), []);
     cli('volume trash restore ' . trashed('pve/tw/vm-202-disk-0')->{id});
     is($host->read_block($host->activate(volids('tw', 202)->@*)), 'image');
+};
+
+subtest 'a disk that a policy protects can change its guest, and become a template' => sub {
+    my $disk = allocate(400);
+    cli('policy create guest --prefix pve/tw/vm-400- --every 1h');
+    wait_for("the policy's snapshot", sub { cli('snapshot list pve/tw/vm-400-disk-0')->{items}->@* });
+    my $reassigned = $host->call('rename_volume', $disk, 401, undef);
+    is($reassigned, 'tw:vm-401-disk-0');
+    is($host->call('rename_volume', $reassigned, 400, undef), $disk);
+    is($host->call('vdisk_create_base', $disk), 'tw:base-400-disk-0');
 };
 
 subtest 'the storage sets the time in the trash' => sub {

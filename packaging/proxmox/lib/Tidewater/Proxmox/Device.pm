@@ -163,7 +163,7 @@ sub fence_dead_hosts ($disk) {
     return @living;
 }
 
-# Tidewater renames a volume that is in use, so another host's path would lead to what is now another guest's disk.
+# After a rename, another host's path would lead to what is now another guest's disk.
 sub check_no_writer ($disk) {
     my ($writer) = grep { $_->{mode} =~ m/\A(?:exclusive|shared)\z/ } fence_dead_hosts($disk) or return;
     die "disk '" . $disk->volid . "' is active on host '$writer->{host}'; stop its guest, or wait a minute\n";

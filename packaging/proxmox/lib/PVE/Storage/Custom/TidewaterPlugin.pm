@@ -74,6 +74,13 @@ my sub delete_snapshot ($disk, $snapshot) {
     return remove($disk, qw(snapshot delete), $snapshot, '--confirm=' . $disk->volume);
 }
 
+# Nobody can answer the command's questions about policies, and the callers have checked that the disk has no writer.
+my sub rename_disk ($disk, $renamed) {
+    my @consent = ('--force', '--confirm=' . $disk->volume);
+    tidewater($disk->scfg, qw(volume rename), $disk->volume, $renamed->volume, @consent);
+    return;
+}
+
 my sub release_all ($disk) {
     my @snapnames = Tidewater::Proxmox::Device::active_snapshots($disk);
     return Tidewater::Proxmox::Device::release($disk, undef, @snapnames);
@@ -275,7 +282,7 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     release_all($disk);
     Tidewater::Proxmox::Device::check_no_writer($disk);
-    tidewater($scfg, qw(volume rename), $disk->volume, $renamed->volume);
+    rename_disk($disk, $renamed);
     return $renamed->volid;
 }
 
@@ -310,7 +317,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     # The rename comes last, so a template always has its snapshot. An interrupted attempt may have left an older one.
     delete_snapshot($disk, $disk->template_snapshot);
     tidewater($scfg, qw(snapshot create), $disk->template_snapshot);
-    tidewater($scfg, qw(volume rename), $disk->volume, $template->volume);
+    rename_disk($disk, $template);
     return $template->volname;
 }
 
