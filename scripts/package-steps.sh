@@ -74,7 +74,7 @@ issue() {
   command tidewater cert issue "$@" --ca ca --out "$etc/tls/$1"
   chown -R tidewater "$etc/tls/$1"
 }
-join_as() { command tidewater join "$(tidewater join-token create "$@" --ca ca | grep ^twjoin)"; }
+join_as() { tidewater join-token create "$@" --ca ca | grep ^twjoin | command tidewater join; }
 
 set_up_servers() {
   command tidewater cert init --ca ca
@@ -293,7 +293,7 @@ install_host() {
 }
 
 create_cluster() { tidewater setup --disk /srv/nvme0 >setup.out; }
-join_cluster() { tidewater join "$1" --disk /srv/nvme0; }
+join_cluster() { tidewater join --disk /srv/nvme0 <<<"$1"; }
 
 check_host() {
   await tidewater health
@@ -342,7 +342,7 @@ remove_host() {
 rejoin_as_witness() {
   systemctl stop tidewater-{meta,chunkserver}
   rm -r /var/lib/tidewater /srv/nvme0/tidewater $etc/tls/* $etc/*.json
-  tidewater join "$1" --witness --name small
+  tidewater join --witness --name small <<<"$1"
   not systemctl is-enabled tidewater-chunkserver
 }
 

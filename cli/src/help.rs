@@ -36,7 +36,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("demo", "--scenario faults"),
     ("up", "--dir tidewater-data"),
     ("setup", "--disk /srv/nvme0 --disk /srv/disk1:hdd"),
-    ("join", "TOKEN --disk /srv/nvme0"),
+    ("join", "--disk /srv/nvme0"),
     ("policy create", "standard --prefix prod/ --every 1h --keep-hourly 24 --keep-daily 14"),
     ("policy set", "standard --keep-daily 7 --dry-run"),
     ("status", "--endpoint node1:7400,node2:7400"),

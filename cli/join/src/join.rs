@@ -6,7 +6,9 @@
 use std::{
     fs::File,
     io::{self, BufRead as _, IsTerminal as _, Read as _},
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -39,9 +41,9 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 /// The token, and the settings of the joining machine.
 #[derive(Debug, clap::Args)]
 pub struct JoinArgs {
-    /// Token from `setup` or `join-token create`, or - for standard input (default `TIDEWATER_JOIN_TOKEN`, or standard input)
+    #[arg(hide = true)]
     token: Option<String>,
-    /// File that holds the token
+    /// File with the token from `setup` or `join-token create` (default `TIDEWATER_JOIN_TOKEN`, or standard input)
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     /// Only vote, as the third machine of a cluster with two hosts
@@ -118,12 +120,25 @@ fn for_this_host(
     Ok(token)
 }
 
+/// Replaces this process with one that has `token` in its environment, because every user can read a command line.
+fn restart_without(token: &str) -> io::Error {
+    let args = std::env::args_os().skip(1).filter(|arg| arg != token);
+    match std::env::current_exe() {
+        Ok(binary) => Command::new(binary).args(args).env(TOKEN_VARIABLE, token).exec(),
+        Err(error) => error,
+    }
+}
+
 fn read_token(args: &JoinArgs) -> Result<String, Failure> {
+    if let Some(token) = args.token.as_deref().filter(|text| *text != "-") {
+        Token::parse(token)?;
+        return Err(anyhow::Error::from(restart_without(token)).into());
+    }
     let inherited = std::env::var(TOKEN_VARIABLE).ok().filter(|text| !text.is_empty());
     let file = args.token_file.as_deref().filter(|path| *path != Path::new("-"));
-    let given = args.token.clone().or(inherited.filter(|_| args.token_file.is_none()));
+    let inherited = inherited.filter(|_| args.token.is_none() && args.token_file.is_none());
     let mut text = String::new();
-    let read = match (given.filter(|text| text != "-"), file) {
+    let read = match (inherited, file) {
         (Some(text), _) => return Ok(text),
         (None, Some(path)) => {
             File::open(path).and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))
@@ -142,7 +157,7 @@ fn read_token(args: &JoinArgs) -> Result<String, Failure> {
         Err(error) => error.to_string(),
     };
     Err(Failure::new(Code::Usage, format!("cannot read a join token from {source}: {reason}"))
-        .hint(format!("give the token as an argument, in --token-file, in {TOKEN_VARIABLE} or on standard input")))
+        .hint(format!("give the token on standard input, in --token-file or in {TOKEN_VARIABLE}")))
 }
 
 impl<'a> Join<'a> {

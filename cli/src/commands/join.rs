@@ -14,8 +14,9 @@ pub(crate) fn print_new_cluster(output: Output, new: &NewCluster) -> Result<(), 
         return Ok(());
     }
     let NewCluster { token, token_hosts, .. } = new;
+    // The shell passes a here-string on standard input, so other users cannot see it in the process list.
     output::line(&format!(
-        "\nWithin an hour, run this as root on up to {token_hosts} further hosts:\n  tidewater join {token}\n\
+        "\nWithin an hour, run this as root on up to {token_hosts} further hosts:\n  tidewater join <<<{token}\n\
          Volumes need three hosts, or two and a third machine that joins with --witness."
     ))
 }

@@ -123,7 +123,7 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     }
     if context.output.format == Format::Table {
         eprintln!(
-            "created join token {}; before {}, give this word to `tidewater join` on {}:",
+            "created join token {}; before {}, run `tidewater join` on {}, and enter this token:",
             created.id,
             created.expires,
             created.admits()

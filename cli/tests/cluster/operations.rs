@@ -253,8 +253,8 @@ impl ByHand {
             self.shell.set("TIDEWATER_TLS_DIR", value);
         } else if ours.contains(" join-token create ") {
             self.shell.run(&format!("{ours} --timeout 1m > token"));
-        } else if ours.starts_with("tidewater join ") {
-            self.join(&ours.replace("TOKEN", "$(cat token)"));
+        } else if ours == "tidewater join" {
+            self.join("tidewater join <token");
         } else if ours.contains(" gateway run ") {
             self.running.push((ours.clone(), self.shell.start(&ours)));
             // The first write places a segment.

@@ -21,6 +21,8 @@ pub(crate) const README_SECTION: &str = "Three hosts in three commands";
 /// The id of a join token in the guide.
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
 const PACKAGED_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/config");
+/// Expands to the token that `setup` has printed.
+const TOKEN: &str = "$(grep -o 'twjoin1_[A-Za-z0-9_-]*' node1/out)";
 const USAGE: i32 = 2;
 const CONFLICT: i32 = 4;
 const UNREACHABLE: i32 = 5;
@@ -47,7 +49,7 @@ impl Hosts {
             "mkdir -p {host}/etc {host}/srv/nvme0; echo 'journal.size = \"32MiB\"' > {host}/etc/chunkserver.toml"
         ));
         let text = text.replace("/srv/", &format!("{host}/srv/"));
-        let text = text.replace("TOKEN", "$(grep -o 'twjoin1_[A-Za-z0-9_-]*' node1/out)");
+        let text = text.replace("TOKEN", TOKEN).replace(" join", &format!(" join <<<{TOKEN}"));
         let text =
             text.replace(" setup", &format!(" setup --console-listen 127.0.0.1:{}", self.console));
         let meta = self.shell.port();
@@ -158,7 +160,11 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     assert!(hosts.read("node3/etc/backup.env").ends_with("=chosen.invalid:7400\n"));
 
     for text in adding[1..].iter().chain(&clients).chain(&tokens) {
-        let text = text.replace("TOKEN", "$(cat token) --config-dir client");
+        let text = if text == "tidewater join" {
+            "tidewater join --config-dir client <token"
+        } else {
+            text
+        };
         let text = text.replace(PAGE_TOKEN_ID, "$(cat token)");
         let saved = if text.contains("join-token create") { "| tee token" } else { "" };
         hosts.shell.run(&format!("{text} --timeout 1m {saved}"));
@@ -171,7 +177,7 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
     hosts.shell.run(
         "sed -i s,/etc/tidewater/tls/backup,$PWD/vault/etc/tls/vault, vault/etc/backup-schedule.env
          token=$(tidewater join-token create vault --role program --volume v --timeout 1m | grep ^twjoin)
-         tidewater join $token --config-dir vault/etc --timeout 1m
+         tidewater join --config-dir vault/etc --timeout 1m <<<$token
          grep -Fx $(grep ^TIDEWATER_ENDPOINT= vault/etc/vault.env) vault/etc/backup-schedule.env",
     );
     assert_eq!(hosts.read("vault/etc/backup.env"), page("packaging/config/backup.env"));
@@ -230,14 +236,14 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     }
     hosts.await_members(3, 0);
     hosts.shell.await_code("tidewater health", 0);
-    let namesake = hosts.command("NODE2", "tidewater join TOKEN");
+    let namesake = hosts.command("NODE2", "tidewater join");
     hosts.assert_refused(&namesake, CONFLICT, "already has a host");
 
     // The former witness starts afresh as a full host, and names a wrong disk at first.
     hosts.kill("small", witness);
     hosts.assert_refused(&format!("{join_witness} --start none"), CONFLICT, "has been revoked");
     hosts.shell.run("rm -r small/data small/etc/tls small/etc/*.json; mkdir wrong");
-    let join = hosts.command("small", "tidewater join TOKEN --voter");
+    let join = hosts.command("small", "tidewater join --voter");
     hosts.shell.run(&format!("{join} --disk wrong --start none"));
     let _voter = hosts.start("small", &format!("{join} --disk small/srv/nvme0"));
     hosts.await_ready("small");
@@ -312,7 +318,9 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
          grep kept used/tidewater/slots; grep kept node1/srv/nvme0/file",
     );
 
-    let _second = hosts.add("node2", "tidewater join TOKEN");
+    let second = hosts.add("node2", "tidewater join TOKEN");
+    let shown = fs::read_to_string(format!("/proc/{}/cmdline", second.pid())).expect("running");
+    assert!(shown.contains("node2") && !shown.contains("twjoin1_"), "{shown}");
     hosts.assert_refused("tidewater setup --config-dir node2/etc", CONFLICT, "another cluster");
 }
 
