@@ -3,7 +3,10 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::process::CommandExt as _,
+    os::unix::{
+        fs::{OpenOptionsExt as _, PermissionsExt as _},
+        process::CommandExt as _,
+    },
     path::{Path, PathBuf},
     process::{self, Command, ExitStatus, Stdio},
 };
@@ -14,7 +17,9 @@ use crate::PARENT_VARIABLE;
 
 /// Builds a `tidewater` command that appends its output to `log`. `network` is the file of a network namespace.
 pub(crate) fn command(binary: &Path, network: Option<&Path>, log: &Path) -> io::Result<Command> {
-    let file = File::options().create(true).append(true).open(log)?;
+    let file = File::options().create(true).append(true).mode(0o600).open(log)?;
+    // The log names volumes, and an earlier release may have created it. Some file systems have no permissions.
+    drop(file.set_permissions(std::fs::Permissions::from_mode(0o600)));
     // `nsenter` execs the binary, which preserves the pid and parent.
     let mut command = Command::new(if network.is_some() { Path::new("nsenter") } else { binary });
     if let Some(network) = network {

@@ -1,7 +1,11 @@
 //! What every subcommand needs to run as a server: a runtime, a socket, probes and signals.
 
 use std::{
-    fs, future, net::SocketAddr, os::unix::fs::FileTypeExt as _, path::Path, time::Duration,
+    fs, future,
+    net::SocketAddr,
+    os::unix::fs::{FileTypeExt as _, PermissionsExt as _},
+    path::Path,
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail};
@@ -13,7 +17,7 @@ use axum::{
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use tidewater_client::{Cluster, rpc};
 use tokio::{
-    net::{TcpListener, UnixListener},
+    net::{TcpListener, UnixSocket},
     signal::unix::{SignalKind, signal},
 };
 use tokio_stream::wrappers::UnixListenerStream;
@@ -22,6 +26,8 @@ use crate::metrics::METRICS;
 
 /// Longer than one attempt of a call, so that a single dead meta node does not fail the probe.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
+/// The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
 
 /// Runs `main`, and returns without waiting for tasks that may be blocked on a dead mount.
 pub(crate) fn block_on(main: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
@@ -33,7 +39,7 @@ pub(crate) fn block_on(main: impl Future<Output = anyhow::Result<()>>) -> anyhow
     result
 }
 
-/// Listens at `path`, replacing the socket of an earlier run.
+/// Listens at `path` for root and this user, replacing the socket of an earlier run.
 pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListenerStream> {
     let bind = || {
         if let Some(directory) = path.parent() {
@@ -42,7 +48,11 @@ pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListenerStream> {
         if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
             fs::remove_file(path)?;
         }
-        UnixListener::bind(path)
+        let socket = UnixSocket::new_stream()?;
+        socket.bind(path)?;
+        // No client can connect before `listen`, so the umask's permissions never apply.
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+        socket.listen(BACKLOG)
     };
     let listener = bind().with_context(|| format!("cannot listen at {}", path.display()))?;
     Ok(UnixListenerStream::new(listener))

@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::Path,
     sync::{Mutex, MutexGuard, PoisonError},
 };
@@ -35,8 +35,13 @@ struct Index {
 impl Overlay {
     /// Creates the file, or loads what an earlier server has written to it.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
         let mut index = Index { end: file.metadata()?.len(), ..Index::default() };
         for position in (0..index.end).step_by(RECORD_BYTES) {
             let mut sector = [0; 8];

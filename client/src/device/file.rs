@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, OpenOptionsExt as _},
     path::Path,
     sync::{Arc, Mutex, PoisonError},
 };
@@ -34,8 +34,13 @@ impl FileDevice {
     ///
     /// Fails if the file cannot be opened or resized.
     pub fn create(path: &Path, size_bytes: u64) -> io::Result<Self> {
-        let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
         file.set_len(size_bytes)?;
         let info = DeviceInfo { size_bytes, read_only: false, fast_zero: false };
         Ok(Self { info, file: Arc::new(file), changing: Arc::default() })

@@ -17,6 +17,8 @@ use super::descriptor_path;
 
 pub(super) const STDOUT: &str = "/dev/stdout";
 const PARTIAL_PREFIX: &str = "tidewater-partial-";
+/// An image holds a volume's data, so only its owner may read it.
+const MODE: u32 = 0o600;
 
 pub(super) struct Destination {
     pub(super) file: File,
@@ -38,18 +40,22 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 impl Destination {
-    /// A file that does not exist yet is created with `mode`.
-    pub(super) fn open(path: &Path, mode: u32, overwrites: bool) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, overwrites: bool) -> io::Result<Self> {
         let in_place = |file, capacity_bytes| Self { file, capacity_bytes, staging: None };
         if path == Path::new(STDOUT) {
-            return Ok(in_place(io::stdout().as_fd().try_clone_to_owned()?.into(), None));
+            let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            if file.metadata()?.is_file() {
+                // A shell has created the file. This fails if it belongs to another user, who then decides.
+                drop(file.set_permissions(Permissions::from_mode(MODE)));
+            }
+            return Ok(in_place(file, None));
         }
         if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         let existing = match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
-                return Self::staged(std::path::absolute(path)?, mode, overwrites);
+                return Self::staged(std::path::absolute(path)?, overwrites);
             }
             existing => existing?,
         };
@@ -61,11 +67,7 @@ impl Destination {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
         if existing.is_file() {
-            return Self::staged(
-                fs::canonicalize(path)?,
-                existing.permissions().mode() & 0o777,
-                true,
-            );
+            return Self::staged(fs::canonicalize(path)?, true);
         }
         // `O_EXCL` fails if the device is mounted.
         let mut file = File::options().write(true).custom_flags(libc::O_EXCL).open(path)?;
@@ -74,15 +76,13 @@ impl Destination {
         Ok(in_place(file, Some(capacity_bytes)))
     }
 
-    fn staged(path: PathBuf, mode: u32, overwrites: bool) -> io::Result<Self> {
-        // qemu-img opens the file again.
+    fn staged(path: PathBuf, overwrites: bool) -> io::Result<Self> {
         let directory = directory_of(&path);
-        let mode = mode | 0o600;
         let unnamed =
-            File::options().write(true).mode(mode).custom_flags(libc::O_TMPFILE).open(directory);
+            File::options().write(true).mode(MODE).custom_flags(libc::O_TMPFILE).open(directory);
         let (file, partial) = match unnamed {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                let mode = Permissions::from_mode(mode);
+                let mode = Permissions::from_mode(MODE);
                 let named =
                     Builder::new().prefix(PARTIAL_PREFIX).permissions(mode).tempfile_in(directory);
                 let (file, partial) = named?.into_parts();

@@ -62,11 +62,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         .or_else(|| Format::of_extension(path).filter(|own| own.can_be_written()))
         .unwrap_or(Format::Raw);
     let secret = args.key.secret()?;
-    // Other users must not be able to read the plaintext of an encrypted volume.
-    let mode = if secret.is_some() { 0o600 } else { 0o666 };
     let reader = secret.into_iter().fold(Open::read_only(), Open::secret);
     let sources = Sources::resolve(&context.cluster, std::slice::from_ref(&args.source)).await?;
-    let destination = Destination::open(path, mode, args.overwrite).map_err(unwritable)?;
+    let destination = Destination::open(path, args.overwrite).map_err(unwritable)?;
     if destination.file.is_terminal() {
         return Err(unsuitable(path, "is a terminal").hint("redirect the output, or name a file"));
     }

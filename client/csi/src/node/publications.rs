@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
 };
@@ -41,6 +42,7 @@ impl Publications {
     /// Loads the records whose targets are still mounted, and deletes the others.
     pub(super) fn open(directory: PathBuf, programs: Programs) -> anyhow::Result<Self> {
         fs::create_dir_all(&directory)?;
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
         let mut table = Table { by_target: BTreeMap::new(), programs };
         for file in fs::read_dir(&directory)? {
             let path = file?.path();
