@@ -1,5 +1,6 @@
 //! The subcommands of `tidewater-bench`, one for each feature. `make bench-NAME` runs one.
 
+mod access;
 mod background;
 mod balance;
 mod console;
@@ -39,6 +40,8 @@ use tidewater_launcher::{Cluster, binary};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Feature {
+    /// The checks of a new connection that has no certificate
+    Access(access::Args),
     /// Background work: the share that a periodic load defers to its troughs
     Background(background::Args),
     /// The segment planner: a large round, relief of a saturated server, and handover pauses
@@ -106,6 +109,7 @@ pub(crate) enum Feature {
 impl Feature {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
+            Self::Access(args) => access::run(args),
             Self::Background(args) => background::run(args),
             Self::Balance(args) => balance::run(args),
             Self::Console(args) => console::run(args),

@@ -20,6 +20,7 @@ use tidewater_proto::{
     peer::{HELD_NOTICE, Refusal, Reply},
     rpc,
     socket::{Bound, Listener, Socket},
+    tls::Caller,
     transport,
 };
 use tokio::{
@@ -279,7 +280,11 @@ async fn serve(
                         Some(released) => Rc::<ReleasedClient>::clone(released),
                         None => Rc::new(sender.clone()),
                     };
-                    let client = shard.borrow_mut().client_connected(&who, outlet);
+                    let name = match &caller {
+                        Caller::Certified(identity) => identity.to_string(),
+                        _ => String::new(),
+                    };
+                    let client = shard.borrow_mut().named_client_connected(name, &who, outlet);
                     served.borrow_mut().take(VolumeId(who.volume), 1);
                     let ended =
                         clients(shard, &mut reader, &sender, (&client, released), permit).await;

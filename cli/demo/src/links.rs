@@ -4,6 +4,7 @@ use std::{
     io::{self, Read as _, Write as _},
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
     ops::RangeInclusive,
+    os::fd::AsFd as _,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -12,9 +13,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::FutureExt as _;
 use tidewater_base::failure::{Code, Failure};
 use tidewater_launcher::{Host, Relay};
-use tidewater_proto::units::Span;
+use tidewater_proto::{tls::Caller, units::Span, users::Users};
 
 const DELAY_DEFAULT: Duration = Duration::from_millis(1);
 /// A relay itself takes a good part of the lower bound.
@@ -78,7 +80,7 @@ impl Relay for Links {
             if Self::host(near.load(Relaxed)).address == from.ip() { Duration::ZERO } else { pause }
         };
         let accept = move || {
-            for client in listener.incoming().flatten() {
+            for client in listener.incoming().flatten().filter(is_admitted) {
                 // Dropping the connection shows the client that the server is not up yet.
                 drop(
                     TcpStream::connect(to).and_then(|server| join(&client, &server, pause.clone())),
@@ -87,6 +89,11 @@ impl Relay for Links {
         };
         thread::Builder::new().spawn(accept).map(drop)
     }
+}
+
+/// The server sees only the relay's user, so the relay checks the client. Without a group, the check does not wait.
+fn is_admitted(client: &TcpStream) -> bool {
+    matches!(Users::default().admit(client.as_fd()).now_or_never(), Some(Ok(Caller::Trusted)))
 }
 
 /// Relays between two connections. Only replies are delayed, because one sleep is more accurate than two.

@@ -109,6 +109,9 @@ impl Process {
             .env("STATE_DIRECTORY", log.with_extension("state"))
             .env_remove(tidewater_proto::tls::DIR_VARIABLE)
             .envs(variables.iter().map(|(name, value)| (name, value)));
+        if namespace.is_some() {
+            command.env(tidewater_proto::users::PLAINTEXT_VARIABLE, "1");
+        }
         let process = spawn_from_lasting_thread(command).map_err(ClusterError::process(daemon))?;
         Ok(Self { daemon, child: Child { process, log: log.to_path_buf() } })
     }

@@ -7,14 +7,20 @@ use std::{
 };
 
 use axum::{
-    extract::{Request, State},
+    extract::{ConnectInfo, Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header, uri::Authority},
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use tidewater_base::config::group_id;
+use tidewater_proto::users::Users;
 
-use crate::failure::{Code, Failure};
+use super::{api::Refusal, logins::Logins};
+use crate::{
+    failure::{Code, Failure},
+    metrics::http::Peer,
+};
 
 /// Guesses are not rate-limited, so the password must be long.
 const PASSWORD_BYTES_MIN: usize = 16;
@@ -24,6 +30,7 @@ const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data:; base-uri
 pub(super) struct Access {
     /// Stored as a hash, whose comparison takes constant time.
     password: Option<blake3::Hash>,
+    group: Option<u32>,
     hosts: Vec<String>,
 }
 
@@ -31,6 +38,7 @@ impl Access {
     pub(super) fn new(
         listen: SocketAddr,
         password_file: Option<&Path>,
+        group: Option<&str>,
         hosts: Vec<String>,
     ) -> Result<Self, Failure> {
         let password = password_file.map(read_password).transpose()?;
@@ -39,7 +47,12 @@ impl Access {
             return Err(Failure::new(Code::Usage, message)
                 .hint("use a loopback address, or `tidewater console run --password-file FILE`"));
         }
-        Ok(Self { password, hosts })
+        Ok(Self { password, group: group_id("console-group", group)?, hosts })
+    }
+
+    /// The users who may read without a login. `None` if the password decides instead.
+    pub(super) fn users(&self) -> Option<Users> {
+        self.password.is_none().then_some(Users { group: self.group, remote: false })
     }
 
     /// Refuses unknown names, because another site could point its own name at this address and then read
@@ -76,6 +89,21 @@ fn read_password(path: &Path) -> Result<blake3::Hash, Failure> {
         return Err(Failure::new(Code::Usage, message));
     }
     Ok(blake3::hash(password.as_bytes()))
+}
+
+/// Guards the views. The pages and the login stay open to other users, so that a link can admit their browsers.
+pub(super) async fn guard_views(
+    State(logins): State<Arc<Logins>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if peer.is_admitted || logins.of(request.headers()).is_ok() {
+        return next.run(request).await;
+    }
+    let reason = "only root, the console's user and its console-group may read without a login; run \
+                  `tidewater console login` as an admin, and open the link that it prints";
+    Refusal::forbidden(reason).into_response()
 }
 
 pub(super) async fn guard(

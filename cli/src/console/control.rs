@@ -24,14 +24,14 @@ use crate::failure::{Code, Failure};
 
 struct Control {
     api: Arc<Api>,
-    logins: Logins,
+    logins: Arc<Logins>,
     runs: Runs,
 }
 
 type Shared = State<Arc<Control>>;
 type Reply = Result<Response, Refusal>;
 
-pub(super) fn router(api: Arc<Api>) -> Router {
+pub(super) fn router(api: Arc<Api>, logins: Arc<Logins>) -> Router {
     let runs = Runs::new(Arc::clone(&api));
     Router::new()
         .route("/api/login/begin", post(log_in))
@@ -42,7 +42,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/api/start/{action}", post(start))
         .route("/api/await/{run}", post(await_run))
         .route_layer(middleware::from_fn(origin::guard))
-        .with_state(Arc::new(Control { api, logins: Logins::default(), runs }))
+        .with_state(Arc::new(Control { api, logins, runs }))
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {

@@ -33,9 +33,11 @@ use crate::{
 };
 use access::Access;
 use api::Api;
+use logins::Logins;
 use repositories::Repositories;
 
 pub(crate) const DEFAULT_LISTEN: &str = "127.0.0.1:7480";
+const GROUP_VARIABLE: &str = "TIDEWATER_CONSOLE_GROUP";
 /// A connection serves one request. The largest is a policy with its list of volumes.
 const LIMITS: Limits =
     Limits { connections: 64, lifetime: Duration::from_secs(30), request_bytes: 128 << 10 };
@@ -56,6 +58,9 @@ pub(crate) struct RunArgs {
     /// Require this password, with any user name (HTTP Basic authentication); it permits no action
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// Group whose members may read without a login, besides root and this user
+    #[arg(long, value_name = "GROUP", env = GROUP_VARIABLE)]
+    console_group: Option<String>,
     /// Host name that browsers may use, besides localhost and IP addresses (repeatable)
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     allow_host: Vec<String>,
@@ -71,9 +76,11 @@ pub(crate) struct RunArgs {
 }
 
 pub(crate) fn run(args: RunArgs, endpoints: &[String]) -> Result<(), Failure> {
-    let RunArgs { listen, password_file, allow_host, https_cert, https_key, repo } = args;
+    let RunArgs { listen, password_file, console_group, allow_host, https_cert, https_key, repo } =
+        args;
     tidewater_proto::resources::set_up();
-    let access = Access::new(listen, password_file.as_deref(), allow_host)?;
+    let access =
+        Access::new(listen, password_file.as_deref(), console_group.as_deref(), allow_host)?;
     let tls =
         https_cert.zip(https_key).map(|(chain, key)| https::acceptors(chain, key)).transpose()?;
     let api = Api::new(endpoints, Repositories::new(&repo)?)?;
@@ -99,7 +106,8 @@ impl Embedded {
     /// Starts a console without a password, which requires a loopback address.
     pub(crate) fn start(endpoints: &[String], listen: SocketAddr) -> Result<Self, Failure> {
         let api = Api::new(endpoints, Repositories::new(&[])?)?;
-        Self::serve(api, listen, Access::new(listen, None, Vec::new())?, None)
+        let group = std::env::var(GROUP_VARIABLE).ok();
+        Self::serve(api, listen, Access::new(listen, None, group.as_deref(), Vec::new())?, None)
     }
 
     fn serve(
@@ -117,10 +125,13 @@ impl Embedded {
         let address = listener.local_addr().map_err(unusable)?;
         let scheme = if tls.is_some() { "https" } else { "http" };
         let api = Arc::new(api);
+        let logins = Arc::<Logins>::default();
+        let users = access.users();
         let router = Router::new()
             .route("/api/{view}", get(api::serve))
+            .route_layer(middleware::from_fn_with_state(Arc::clone(&logins), access::guard_views))
             .with_state(Arc::clone(&api))
-            .merge(control::router(api))
+            .merge(control::router(api, logins))
             .fallback(get(assets::serve))
             .layer(middleware::from_fn_with_state(Arc::new(access), access::guard))
             .layer(middleware::map_response(close_connection))
@@ -131,7 +142,7 @@ impl Embedded {
             let _entered = runtime.enter();
             tokio::net::TcpListener::from_std(listener).map_err(unusable)?
         };
-        let listener = LimitedListener::new(listener, LIMITS, tls);
+        let listener = LimitedListener::new(listener, LIMITS, users, tls);
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let serve = move || {

@@ -3,25 +3,18 @@
 use std::net::IpAddr;
 
 use axum::{
-    extract::{ConnectInfo, Request, connect_info::Connected},
+    extract::{ConnectInfo, Request},
     http::{HeaderMap, Uri},
     middleware::Next,
     response::{IntoResponse as _, Response},
-    serve::IncomingStream,
 };
 
 use super::api::Refusal;
-use crate::metrics::http::{LimitedListener, Peer};
+use crate::metrics::http::Peer;
 
 const OTHER_SITE: &str =
     "only the console's own pages may log in and act; a proxy must keep the Host header";
 const IN_CLEAR: &str = "logins and actions need HTTPS, except on a loopback address";
-
-impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
-    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        *stream.remote_addr()
-    }
-}
 
 /// Whether a browser's requests to `url` are encrypted, or stay on its machine.
 pub(super) fn is_private(url: &Uri) -> bool {
@@ -77,7 +70,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert("origin", origin.parse().unwrap());
             headers.insert("host", host.parse().unwrap());
-            let peer = Peer { address: address.parse().unwrap(), is_encrypted };
+            let peer = Peer { address: address.parse().unwrap(), is_encrypted, is_admitted: true };
             assert_eq!(check(&headers, peer), expected, "{origin} from {address}");
         }
     }

@@ -1,17 +1,21 @@
 //! The `GET /metrics` endpoint. Each connection serves one request.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, os::fd::AsFd as _, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    extract::{ConnectInfo, connect_info::Connected},
     http::{HeaderValue, StatusCode, header},
     middleware::map_response,
     response::Response,
     routing::get,
-    serve::Listener,
+    serve::{IncomingStream, Listener},
 };
 use tidewater_client::metrics::CONTENT_TYPE;
-use tidewater_proto::tls::Transport;
+use tidewater_proto::{
+    tls::{Caller, Transport},
+    users::Users,
+};
 use tokio::{
     io::{self, AsyncReadExt as _, DuplexStream},
     net::TcpListener,
@@ -25,18 +29,32 @@ const LIMITS: Limits =
 /// Buffer between a socket and axum, in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 
+const REFUSAL: &str = "only root, the server's user and its metrics-group may read the metrics; set metrics-group, or \
+    choose an address for everyone with metrics-listen\n";
+
 /// Serves `render()` at `/metrics` until the future is dropped.
-pub(crate) async fn serve<F>(listener: TcpListener, render: F) -> io::Result<()>
+pub(crate) async fn serve<F>(
+    listener: TcpListener,
+    users: Option<Users>,
+    render: F,
+) -> io::Result<()>
 where
     F: Fn() -> String + Send + Sync + 'static,
 {
     let render = Arc::new(render);
-    let metrics = move || async move { ([(header::CONTENT_TYPE, CONTENT_TYPE)], render()) };
+    let metrics = move |ConnectInfo(peer): ConnectInfo<Peer>| async move {
+        if peer.is_admitted {
+            Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], render()))
+        } else {
+            Err((StatusCode::FORBIDDEN, REFUSAL))
+        }
+    };
     let router = Router::new()
         .route("/metrics", get(metrics))
         .fallback(|| async { (StatusCode::NOT_FOUND, "see /metrics\n") })
-        .layer(map_response(close_connection));
-    axum::serve(LimitedListener::new(listener, LIMITS, None), router).await
+        .layer(map_response(close_connection))
+        .into_make_service_with_connect_info::<Peer>();
+    axum::serve(LimitedListener::new(listener, LIMITS, users, None), router).await
 }
 
 /// Ends the connection after this response, because [`LimitedListener`] applies its limits per connection.
@@ -62,6 +80,14 @@ pub(crate) struct Limits {
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
     pub(crate) is_encrypted: bool,
+    /// Whether the peer is among the listener's users.
+    pub(crate) is_admitted: bool,
+}
+
+impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
+        *stream.remote_addr()
+    }
 }
 
 /// Enforces the connection, size and time limits, for which `axum::serve` has no settings.
@@ -71,12 +97,19 @@ pub(crate) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
     limits: Limits,
+    /// `None` admits everyone.
+    users: Option<Users>,
     tls: Option<Acceptors>,
 }
 
 impl LimitedListener {
-    pub(crate) fn new(listener: TcpListener, limits: Limits, tls: Option<Acceptors>) -> Self {
-        Self { listener, permits: Arc::new(Semaphore::new(limits.connections)), limits, tls }
+    pub(crate) fn new(
+        listener: TcpListener,
+        limits: Limits,
+        users: Option<Users>,
+        tls: Option<Acceptors>,
+    ) -> Self {
+        Self { listener, permits: Arc::new(Semaphore::new(limits.connections)), limits, users, tls }
     }
 }
 
@@ -87,6 +120,10 @@ impl Listener for LimitedListener {
     async fn accept(&mut self) -> (DuplexStream, Peer) {
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
         let (socket, peer) = Listener::accept(&mut self.listener).await;
+        let is_admitted = match self.users {
+            Some(users) => matches!(users.admit(socket.as_fd()).await, Ok(Caller::Trusted)),
+            None => true,
+        };
         let (connection, mut pipe) = io::duplex(PIPE_BYTES);
         let limits = self.limits;
         let acceptor = self.tls.as_mut().map(|next| next());
@@ -106,11 +143,15 @@ impl Listener for LimitedListener {
             }
             drop(permit);
         });
-        (connection, Peer { address: peer, is_encrypted: self.tls.is_some() })
+        (connection, Peer { address: peer, is_encrypted: self.tls.is_some(), is_admitted })
     }
 
     fn local_addr(&self) -> io::Result<Peer> {
-        Ok(Peer { address: self.listener.local_addr()?, is_encrypted: self.tls.is_some() })
+        Ok(Peer {
+            address: self.listener.local_addr()?,
+            is_encrypted: self.tls.is_some(),
+            is_admitted: true,
+        })
     }
 }
 
@@ -126,7 +167,7 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let body = "tide 1\n".repeat(PIPE_BYTES);
         let served = body.clone();
-        tokio::spawn(serve(listener, move || served.clone()));
+        tokio::spawn(serve(listener, Some(Users::default()), move || served.clone()));
         let mut clients = Vec::new();
         for _ in 0..=LIMITS.connections {
             clients.push(TcpStream::connect(address).await.expect("connects"));

@@ -4,7 +4,9 @@ pub(crate) mod http;
 
 use std::{io, net::SocketAddr};
 
+use tidewater_base::config::group_id;
 pub(crate) use tidewater_client::metrics::Exposition;
+use tidewater_proto::users::Users;
 use tokio::net::TcpListener;
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
@@ -14,18 +16,39 @@ const PORT_STEP: u16 = 10;
 /// Ports tried for one role on one machine.
 const PORTS: u16 = 16;
 
-/// Serves metrics at `asked`, or else at the role's default address. Resolves only on failure.
+/// A server's settings for its metrics.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Settings {
+    asked: Option<SocketAddr>,
+    group: Option<u32>,
+}
+
+impl Settings {
+    pub(crate) fn new(listen: Option<SocketAddr>, group: Option<&str>) -> Result<Self, Failure> {
+        Ok(Self { asked: listen, group: group_id("metrics-group", group)? })
+    }
+
+    /// The metrics name volumes. `None` admits everyone, because the operator has chosen an address for a scraper.
+    fn users(self) -> Option<Users> {
+        let is_chosen = self.asked.is_some();
+        (!is_chosen || self.group.is_some())
+            .then_some(Users { group: self.group, remote: is_chosen })
+    }
+}
+
+/// Serves metrics at the configured address, or else at the role's default address. Resolves only on failure.
 ///
 /// If the default port is in use, fallback ports are tried. If none is free, the process runs without
 /// metrics.
 pub(crate) async fn serve<F>(
-    asked: Option<SocketAddr>,
+    settings: Settings,
     default: impl Into<SocketAddr>,
     render: F,
 ) -> Failure
 where
     F: Fn() -> String + Send + Sync + 'static,
 {
+    let asked = settings.asked;
     let bound = match asked {
         Some(listen) => TcpListener::bind(listen).await,
         None => near(default.into()).await,
@@ -44,7 +67,7 @@ where
     if let Ok(listen) = listener.local_addr() {
         tracing::info!(%listen, "metrics");
     }
-    let result = http::serve(listener, render).await;
+    let result = http::serve(listener, settings.users(), render).await;
     Failure::new(Code::Other, format!("the metrics server stopped unexpectedly: {result:?}"))
 }
 
@@ -101,20 +124,21 @@ mod tests {
     #[tokio::test]
     async fn metrics_fall_back_from_a_busy_default_port_but_not_from_an_explicit_port() {
         let default = own_loopback();
-        let serving = tokio::spawn(serve(None, default, || "tide 1\n".to_owned()));
+        let serving = tokio::spawn(serve(Settings::default(), default, || "tide 1\n".to_owned()));
         let text = scrape(default).await;
         assert!(text.ends_with("\r\n\r\ntide 1\n"), "{text}");
-        let second = tokio::spawn(serve(None, default, || "tide 2\n".to_owned()));
+        let second = tokio::spawn(serve(Settings::default(), default, || "tide 2\n".to_owned()));
         let text = scrape((default.ip(), default.port() + PORT_STEP).into()).await;
         assert!(text.ends_with("\r\n\r\ntide 2\n"), "{text}");
         second.abort();
 
-        let asked = serve(Some(default), ([127, 0, 0, 1], 1), String::new).await;
+        let at = |address| Settings { asked: Some(address), group: None };
+        let asked = serve(at(default), ([127, 0, 0, 1], 1), String::new).await;
         assert_eq!(asked.code, Code::Usage);
         assert!(asked.message.contains("metrics-listen") && asked.hint.is_some(), "{asked:?}");
         serving.abort();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let other = listener.local_addr().expect("bound");
-        assert_eq!(serve(Some(other), default, String::new).await.code, Code::Usage);
+        assert_eq!(serve(at(other), default, String::new).await.code, Code::Usage);
     }
 }

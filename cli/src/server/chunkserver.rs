@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidewater_base::{
-    config::{ChunkserverFile, DeviceFile, TierName, required, warn_of_plaintext},
+    config::{ChunkserverFile, DeviceFile, TierName, check_plaintext, install_users, required},
     file_system::check_on_disk,
     process::{runtime, stop_signal},
 };
@@ -50,9 +50,11 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
     let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
     file.tls.install(&[Role::Server])?;
-    let metrics_listen = file.metrics_listen;
+    install_users("admin-group", file.admin_group.as_deref(), file.allow_plaintext)?;
+    let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
     check_mounted(config.as_deref(), &file, &give_up_device)?;
     let mut config = library_config(file)?;
+    check_plaintext(&config.shard_listen)?;
     config.store.given_up = give_up_device;
     set_up_process();
     make_private(&config.store);
@@ -74,10 +76,9 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
             );
         }
     }
-    warn_of_plaintext(&config.shard_listen);
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
-    runtime()?.block_on(serve(config, metrics_listen))
+    runtime()?.block_on(serve(config, scraping))
 }
 
 fn make_private(store: &StoreConfig) {
@@ -89,15 +90,11 @@ fn make_private(store: &StoreConfig) {
     private::restrict_existing(&store.dir, private::CHUNKSERVER);
 }
 
-async fn serve(
-    config: ChunkserverConfig,
-    metrics_listen: Option<SocketAddr>,
-) -> Result<(), Failure> {
+async fn serve(config: ChunkserverConfig, scraping: metrics::Settings) -> Result<(), Failure> {
     let stop = stop_signal()?;
     crate::readiness::limit_wait();
     let (figures, shown) = watch::channel(None::<ServerMetrics>);
-    let exported =
-        metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(shown.borrow().as_ref()));
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, move || text(shown.borrow().as_ref()));
     let mut destage = signal(SignalKind::user_defined1()).map_err(anyhow::Error::from)?;
     let requested = figures.subscribe();
     tokio::spawn(async move {

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, future::pending, path::PathBuf, time::Duration}
 use listenfd::ListenFd;
 use tidewater_base::{
     config::{
-        Count, ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName, warn_of_plaintext,
+        Count, ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName, check_plaintext,
+        group_id, install_users,
     },
     process::{runtime, stop_signal},
 };
@@ -44,6 +45,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     let GatewayVerb::Run { config, flags, exports, program, instance, mode, take_over } = verb;
     let mut file = file_or_default::<GatewayFile>(config.as_deref())?.overridden(flags);
     file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
+    install_users("nbd-group", file.nbd_group.as_deref(), file.allow_plaintext)?;
     let placeholder = program.is_none().then(default_program);
     let program = program.unwrap_or_else(default_program);
     if file.export_all && take_over == Some(TakeOverName::Any) {
@@ -123,14 +125,7 @@ fn unix_permissions(file: &GatewayFile) -> Result<(Option<u32>, Option<u32>), Fa
                 .hint("give octal permissions, such as 0660")
         })
     });
-    let group = group.map(|name| {
-        let named = nix::unistd::Group::from_name(name).ok().flatten();
-        named.map(|group| group.gid.as_raw()).or_else(|| name.parse().ok()).ok_or_else(|| {
-            Failure::new(Code::Usage, format!("cannot find the unix-group {name:?}"))
-                .hint("create the group, or give its numeric id")
-        })
-    });
-    Ok((mode.transpose()?, group.transpose()?))
+    Ok((mode.transpose()?, group_id("unix-group", group)?))
 }
 
 /// A program's certificate acts only in its own name.
@@ -156,7 +151,7 @@ async fn serve(
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
     crate::readiness::limit_wait();
-    let metrics_listen = file.metrics_listen;
+    let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
     let hangups = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let (mode, group) = unix_permissions(&file)?;
     let on_resize = match file.reconnect_on_resize {
@@ -165,6 +160,8 @@ async fn serve(
         Some(ReconnectName::Never) => ReconnectOnResize::Never,
     };
     let inherited = inherited().map_err(anyhow::Error::from)?;
+    check_plaintext(file.listen.as_slice())?;
+    check_plaintext(&inherited.addresses())?;
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
     let on_demand = file.on_demand;
@@ -216,14 +213,13 @@ async fn serve(
     }
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
-    let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || {
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, move || {
         let mut out = Exposition::default();
         metrics::build_info(&mut out, "gateway");
         out.finish() + &figures.prometheus_text()
     });
     let ready = move |listeners: &Listeners| {
         tracing::info!(tcp = ?listeners.addresses(), ?meta, "accepting NBD clients");
-        warn_of_plaintext(&listeners.addresses());
         crate::readiness::report();
     };
     // Every request wakes the gateway's future, and would poll these too if they were not a task.

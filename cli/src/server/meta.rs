@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tidewater_base::{
-    config::{MetaFile, warn_of_plaintext},
+    config::{MetaFile, check_plaintext, install_users},
     file_system::check_on_disk,
     process::stop_signal,
 };
@@ -66,10 +66,12 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
 
 fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     file.tls.install(&[Role::Server])?;
-    let metrics_listen = file.metrics_listen;
+    install_users("admin-group", file.admin_group.as_deref(), file.allow_plaintext)?;
+    let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
     let telemetry = file.telemetry_config()?;
     let config = MetaConfig { machine_name: Some(super::host_name()), ..file.config()? };
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
+    check_plaintext(&[config.listen])?;
     mount_points::check(path, std::slice::from_ref(&config.dir), &[])?;
     check_on_disk(&config.dir)?;
     set_up_process();
@@ -77,10 +79,9 @@ fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     private::restrict_existing(&config.dir, private::META);
     memory::disable_huge_pages();
     memory::start_trimming();
-    warn_of_plaintext([&config.listen]);
     abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(config, telemetry, metrics_listen))
+    runtime.map_err(anyhow::Error::from)?.block_on(serve(config, telemetry, scraping))
 }
 
 /// The most volumes in a family that lists only the worst ones.
@@ -89,7 +90,7 @@ const SERIES_MAX: usize = 100;
 async fn serve(
     config: MetaConfig,
     telemetry: TelemetryConfig,
-    metrics_listen: Option<std::net::SocketAddr>,
+    scraping: metrics::Settings,
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
@@ -115,7 +116,7 @@ async fn serve(
         add_local_reads(&mut out, local_reads());
         out.finish()
     };
-    let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = node.failed() => Err(error.into()),

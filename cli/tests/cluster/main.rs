@@ -60,6 +60,7 @@ mod mounting;
 mod observe;
 mod on_tls;
 mod operations;
+mod other_users;
 mod outage;
 mod overload;
 mod package;

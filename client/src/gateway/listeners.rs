@@ -3,11 +3,12 @@
 use std::{
     io,
     net::SocketAddr,
-    os::unix::fs::{FileTypeExt as _, PermissionsExt as _, lchown},
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, lchown},
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use tidewater_proto::users::Users;
 use tokio::net::{TcpListener, UnixListener, UnixSocket};
 
 /// The kernel lowers this to `net.core.somaxconn`.
@@ -15,7 +16,7 @@ const BACKLOG: u32 = 65_535;
 /// Delay after `accept` fails, for example because file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Who may connect to a Unix socket. The defaults follow the process's umask and group.
+/// The mode and the group of a Unix socket's file. By default, only its owner may connect.
 #[derive(Clone, Copy, Default)]
 pub(super) struct UnixPermissions {
     pub(super) mode: Option<u32>,
@@ -52,7 +53,7 @@ pub enum ListenError {
 #[derive(Default)]
 pub struct Listeners {
     pub(super) tcp: Vec<TcpListener>,
-    pub(super) unix: Vec<(Option<Unlink>, UnixListener)>,
+    pub(super) unix: Vec<(Option<Unlink>, UnixListener, Users)>,
 }
 
 /// Removes a socket file on drop. Must be dropped before the listener: afterwards, another process may have
@@ -89,8 +90,8 @@ impl Listeners {
         }
         for path in unix {
             let failed = |source| ListenError::Unix { path: path.clone(), source };
-            let (file, listener) = bind_unix(path, permissions).map_err(failed)?;
-            listeners.unix.push((Some(file), listener));
+            let (file, listener, users) = bind_unix(path, permissions).map_err(failed)?;
+            listeners.unix.push((Some(file), listener, users));
         }
         Ok(listeners)
     }
@@ -121,7 +122,8 @@ impl Listeners {
     /// Panics outside a tokio runtime.
     pub fn add_unix(&mut self, bound: std::os::unix::net::UnixListener) -> io::Result<()> {
         bound.set_nonblocking(true)?;
-        self.unix.push((None, UnixListener::from_std(bound)?));
+        let users = bound.local_addr()?.as_pathname().map(users_of).unwrap_or_default();
+        self.unix.push((None, UnixListener::from_std(bound)?, users));
         Ok(())
     }
 
@@ -150,7 +152,7 @@ pub(super) async fn accept_failed(error: &io::Error) {
 pub(super) fn bind_unix(
     path: &Path,
     permissions: UnixPermissions,
-) -> io::Result<(Unlink, UnixListener)> {
+) -> io::Result<(Unlink, UnixListener, Users)> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
     if is_socket {
         match std::os::unix::net::UnixStream::connect(path) {
@@ -171,8 +173,13 @@ pub(super) fn bind_unix(
             io::Error::new(error.kind(), format!("cannot set group {group}: {error}; {advice}"))
         })?;
     }
-    if let Some(mode) = permissions.mode {
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
-    }
-    Ok((file, socket.listen(BACKLOG)?))
+    let mode = permissions.mode.unwrap_or(0o600);
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    Ok((file, socket.listen(BACKLOG)?, users_of(path)))
+}
+
+/// A socket admits the group that may write to its file. Other users need a certificate, whatever the file's mode.
+fn users_of(path: &Path) -> Users {
+    let file = std::fs::metadata(path).ok().filter(|file| file.mode() & 0o020 != 0);
+    Users { group: file.map(|file| file.gid()), remote: false }
 }

@@ -221,7 +221,8 @@ impl Gateway {
         self
     }
 
-    /// Sets the permission bits and the group id of the configured Unix sockets. With only a group, the mode is `0o660`.
+    /// Sets the permission bits and the group id of the configured Unix sockets. The default mode is `0o600`, or `0o660`
+    /// with a group.
     #[must_use]
     pub fn unix_permissions(mut self, mode: Option<u32>, group: Option<u32>) -> Self {
         let mode = mode.or(group.map(|_| 0o660));

@@ -12,6 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{
     cursor::Cursor,
     export::{self, ExportInfo},
+    starttls::OptionHeader,
     wire::{
         ALLOCATION, ALLOCATION_ID, BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, FLAG_FIXED_NEWSTYLE,
         FLAG_NO_ZEROES, NBD_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, PAYLOAD_BYTES_MAX, info,
@@ -62,17 +63,17 @@ pub(crate) fn greeting() -> Bytes {
     out.freeze()
 }
 
-/// The client's flags, and the head of its first option: magic, option, length.
-pub(crate) const FIRST_OPTION_BYTES: usize = 4 + 16;
-
-/// Encodes a policy error for the client's first option. Empty for `EXPORT_NAME`, which has no error reply.
-pub(crate) fn refusal(first: &[u8; FIRST_OPTION_BYTES], why: &str) -> Bytes {
-    let option = u32::from_be_bytes([first[12], first[13], first[14], first[15]]);
-    let mut out = BytesMut::new();
-    if option != option::EXPORT_NAME {
-        put_reply(&mut out, option, reply::ERR_POLICY, why.as_bytes());
+/// Returns the length of an option's data, and a policy error that answers the option. `None` for an option that ends
+/// the handshake without one.
+pub(crate) fn refusal(header: &OptionHeader, why: &str) -> Option<(u64, Bytes)> {
+    let mut cursor = Cursor::new(header);
+    let (magic, code, length) = (cursor.u64()?, cursor.u32()?, cursor.u32()?);
+    if magic != OPTION_MAGIC || matches!(code, option::EXPORT_NAME | option::ABORT) {
+        return None;
     }
-    out.freeze()
+    let mut out = BytesMut::new();
+    put_reply(&mut out, code, reply::ERR_POLICY, why.as_bytes());
+    Some((length.into(), out.freeze()))
 }
 
 /// Appends an option reply to `out`.

@@ -5,6 +5,7 @@ use std::{
     future::poll_fn,
     io,
     net::SocketAddr,
+    os::fd::AsFd as _,
     rc::Rc,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
@@ -15,7 +16,7 @@ use tidewater_proto::{
     link::LinkError,
     socket::{ReadHalf, Socket, WriteHalf, widen},
     tls::{self, Mode, Stream, Transport},
-    unix,
+    unix, users,
 };
 use tokio::task::spawn_local;
 use tokio_util::task::AbortOnDropHandle;
@@ -65,15 +66,21 @@ impl Sockets {
     /// Starts TLS with this thread's credentials, if it has any, and then the writer task.
     pub(super) async fn frame(&self, socket: Socket) -> io::Result<(SocketReader, SocketSender)> {
         let is_local = matches!(socket, Socket::Near(_));
+        let credentials = tls::current().map_err(io::Error::other)?;
+        let credentials = credentials.filter(|tls| tls.mode() != Mode::Allow);
+        if credentials.is_none() {
+            users::check_server(socket.as_fd())?;
+        }
         let stream = match socket {
             Socket::Near(socket) => {
                 widen(&socket);
-                secure(Movable::new(unix::Stream::new(socket)?)).await?
+                secure(Movable::new(unix::Stream::new(socket)?), credentials).await?
             }
             // Splitting sets the socket's options.
             Socket::Tcp(_) => match socket.split()? {
                 (ReadHalf::Tcp(read), WriteHalf::Tcp(write)) => {
-                    secure(Movable::new(read.reunite(write).map_err(io::Error::other)?)).await?
+                    let socket = read.reunite(write).map_err(io::Error::other)?;
+                    secure(Movable::new(socket), credentials).await?
                 }
                 _ => unreachable!("a TCP socket has TCP halves"),
             },
@@ -87,8 +94,11 @@ impl Sockets {
     }
 }
 
-async fn secure(socket: impl Transport) -> io::Result<Stream> {
-    match tls::current().map_err(io::Error::other)?.filter(|tls| tls.mode() != Mode::Allow) {
+async fn secure(
+    socket: impl Transport,
+    credentials: Option<tls::Credentials>,
+) -> io::Result<Stream> {
+    match credentials {
         Some(credentials) => credentials.connect(socket).await,
         None => Ok(Stream::trusted(socket)),
     }

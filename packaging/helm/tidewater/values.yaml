@@ -29,6 +29,7 @@ existingCluster:
   # that is granted the volumes. Both are required unless `tls` is false.
   controllerSecret: ""
   nodeSecret: ""
+  # Without TLS, the servers must run with TIDEWATER_ALLOW_PLAINTEXT=1.
   tls: true
 
 # The servers use their nodes' network and disks.
@@ -42,7 +43,7 @@ cluster:
   podAnnotations: {}
   # Values that change where data lives are refused. The refusal prints the word that allows that one change.
   confirmChange: ""
-  # The metrics have no authentication. Use 0.0.0.0 to let Prometheus reach them.
+  # At 127.0.0.1, only root can read the metrics. Use 0.0.0.0 to let Prometheus, and anyone else, reach them.
   metricsAddress: 127.0.0.1
   # The time for which a restarted server must be ready before an upgrade restarts the next one.
   minReadySeconds: 5

@@ -536,7 +536,7 @@ impl Retries<'_> {
         if round_over || self.tries.is_multiple_of(known) {
             sleep(ROUND_PAUSE.min(self.time_left())).await;
         }
-        // Retrying cannot help once every node has failed the TLS handshake.
+        // Retrying cannot help once every node has failed the handshake.
         let continues_series = is_rejected || is_outdated && self.rejections > 0;
         self.rejections = if continues_series { self.rejections + 1 } else { 0 };
         if self.rejections >= known {

@@ -11,3 +11,4 @@ pub mod tls;
 pub mod transport;
 pub(crate) mod unary;
 pub mod unix;
+pub mod users;

@@ -3,12 +3,16 @@
 //!
 //! Each TCP listener also binds the abstract Unix address `tidewater/IP:PORT`. Abstract addresses are scoped
 //! to the network namespace (unix(7)), so any process that can connect to one could also reach the TCP
-//! listener over loopback.
+//! listener over loopback. A dialler uses that address only if it belongs to the TCP listener's user.
 
 use std::{
     fmt, io,
     net::SocketAddr,
-    os::{linux::net::SocketAddrExt as _, unix},
+    os::{
+        fd::{AsFd, BorrowedFd},
+        linux::net::SocketAddrExt as _,
+        unix,
+    },
     pin::Pin,
     task::{Context, Poll},
     time::Duration,
@@ -19,6 +23,8 @@ use tokio::{
     io::{AsyncRead, AsyncWriteExt as _, ReadBuf},
     net::{TcpListener, TcpStream, UnixListener, UnixStream, tcp, unix as local},
 };
+
+use super::users;
 
 /// TCP congestion control algorithm. CUBIC does not pace, and has been the Linux default since 2.6.19.
 const CONGESTION: &str = "cubic";
@@ -84,8 +90,8 @@ impl Socket {
     /// Returns the TCP error if both transports fail.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
         match connect_unix(address) {
-            Ok(stream) => Ok(Self::Near(stream)),
-            Err(_) => TcpStream::connect(address).await.map(Self::Tcp),
+            Ok(stream) if users::serves(stream.as_fd(), address) => Ok(Self::Near(stream)),
+            _ => TcpStream::connect(address).await.map(Self::Tcp),
         }
     }
 
@@ -117,6 +123,15 @@ impl Socket {
                 let (read, write) = stream.into_split();
                 Ok((ReadHalf::Near(read), WriteHalf::Near(write)))
             }
+        }
+    }
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Tcp(stream) => stream.as_fd(),
+            Self::Near(stream) => stream.as_fd(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{
     io,
     net::SocketAddr,
+    os::fd::AsFd as _,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -12,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::{
     socket::{ReadHalf, Socket, WriteHalf, widen},
     tls::{Caller, Credentials, Mode, Stream},
-    unix,
+    unix, users,
 };
 
 /// The reading end of a data-plane connection.
@@ -43,18 +44,19 @@ pub async fn connect(
 ///
 /// # Errors
 ///
-/// Fails if the TLS handshake fails.
+/// Fails if the TLS handshake fails, or if the server of a plaintext connection is not trusted.
 #[doc(hidden)]
 pub async fn start(
     socket: Socket,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output)> {
     socket.limit_unsent();
+    let Some(tls) = credentials.filter(|tls| tls.mode() != Mode::Allow) else {
+        users::check_server(socket.as_fd())?;
+        return plaintext(socket);
+    };
     let (input, output) = plaintext(socket)?;
-    match credentials.filter(|tls| tls.mode() != Mode::Allow) {
-        Some(tls) => Ok(split(tls.connect(tokio::io::join(input, output)).await?)),
-        None => Ok((input, output)),
-    }
+    Ok(split(tls.connect(tokio::io::join(input, output)).await?))
 }
 
 /// Sets the socket's options and splits it.
@@ -73,14 +75,15 @@ pub(crate) fn plaintext(socket: Socket) -> io::Result<(Input, Output)> {
 ///
 /// # Errors
 ///
-/// Fails if the TLS handshake fails or times out.
+/// Fails if the TLS handshake fails or times out, or if a plaintext peer cannot be identified.
 pub async fn accept(
     socket: Socket,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output, Caller)> {
+    let verdict = users::verdict(socket.as_fd(), credentials).await;
     let (input, output) = plaintext(socket)?;
-    let Some(tls) = credentials else { return Ok((input, output, Caller::Trusted)) };
-    let stream = tls.accept(tokio::io::join(input, output)).await?;
+    let Some(tls) = credentials else { return Ok((input, output, verdict?)) };
+    let stream = tls.accept(tokio::io::join(input, output)).await?.unless_certified(verdict)?;
     let caller = stream.caller();
     let (input, output) = split(stream);
     Ok((input, output, caller))

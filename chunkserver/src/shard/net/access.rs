@@ -10,6 +10,7 @@ use tidewater_proto::{
     peer::{Action, Request},
     rpc::{self, hello::Who},
     tls::{Caller, Credentials, Role},
+    users::Stranger,
 };
 
 /// How long a handshake waits for the name of a new volume. Shorter than a client's connect timeout.
@@ -56,7 +57,12 @@ impl Access {
     ) -> Result<Permit, &'static str> {
         let identity = match caller {
             Caller::Trusted => return Ok(Permit(None)),
-            Caller::Anonymous => return Err("permission denied: a TLS certificate is required"),
+            Caller::Refused(Stranger::User(_)) => {
+                return Err("permission denied: the user is not in the chunkserver's admin-group");
+            }
+            Caller::Anonymous | Caller::Refused(Stranger::Remote) => {
+                return Err("permission denied: a TLS certificate is required");
+            }
             Caller::Certified(identity) => identity,
         };
         let client = match (&mut hello.who, identity.role) {

@@ -2,7 +2,7 @@
 
 use std::{
     cell::Cell,
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -60,17 +60,25 @@ pub(in crate::shard) struct OpenRequests {
     open: HashMap<RequestId, Open, IntegerHash>,
     held: Holdings,
     connections: u64,
-    /// Keyed by volume too, so that a client cannot supersede the connections of another volume's session.
-    sessions: HashMap<(VolumeId, SessionId), Connections, IntegerHash>,
+    sessions: BTreeMap<SessionKey, Rc<Connections>>,
+}
+
+/// A client chooses its session id, so the id alone would let it supersede the connections of other clients.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SessionKey {
+    volume: VolumeId,
+    id: SessionId,
+    /// The name in the client's certificate. Empty in plaintext.
+    name: String,
 }
 
 /// The connections of one client session.
 #[derive(Default)]
 struct Connections {
-    open: usize,
+    open: Cell<usize>,
     /// Newest connection that has carried a request. A handshake is not enough, because an abandoned
     /// connection's hello can arrive late.
-    newest: u64,
+    newest: Cell<u64>,
 }
 
 impl OpenRequests {
@@ -100,7 +108,9 @@ struct Open {
 
 /// A client's connection.
 pub struct Client {
-    session: (VolumeId, SessionId),
+    session: SessionKey,
+    /// The entry of `session`, so that a request needs no look-up.
+    connections: Rc<Connections>,
     connection: u64,
     outlet: Rc<dyn Outlet>,
     pub(in crate::shard) origin: Rc<Origin>,
@@ -126,18 +136,30 @@ impl Shard {
     /// Once this connection carries a request, the session's older connections are rejected. Otherwise a
     /// delayed request could run again after its retry was answered without a log entry.
     pub fn client_connected(&mut self, who: &rpc::HelloClient, outlet: Rc<dyn Outlet>) -> Client {
+        self.named_client_connected(String::new(), who, outlet)
+    }
+
+    /// Like [`client_connected`](Self::client_connected), for a client whose certificate has this `name`.
+    pub(in crate::shard) fn named_client_connected(
+        &mut self,
+        name: String,
+        who: &rpc::HelloClient,
+        outlet: Rc<dyn Outlet>,
+    ) -> Client {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
         let (user, usage) = self.stats.users.connected(user, self.local.now());
         self.open.connections += 1;
-        let session = (VolumeId(who.volume), SessionId(who.session));
+        let session = SessionKey { volume: VolumeId(who.volume), id: SessionId(who.session), name };
         let connection = self.open.connections;
-        self.open.sessions.entry(session).or_default().open += 1;
+        let connections = Rc::clone(self.open.sessions.entry(session.clone()).or_default());
+        connections.open.update(|open| open + 1);
         let program = who.program.clone();
         let instance = who.instance.clone();
         let for_clone = (who.for_clone != 0).then_some(VolumeId(who.for_clone));
-        let origin = Rc::new(Origin { session: session.1, program, instance, for_clone });
+        let origin = Rc::new(Origin { session: session.id, program, instance, for_clone });
         Client {
             session,
+            connections,
             connection,
             outlet,
             origin,
@@ -156,9 +178,9 @@ impl Shard {
             self.open.held.release(open.segment.volume, 1);
         }
         self.stats.users.gone(&client.user, self.local.now());
-        if let Some(session) = self.open.sessions.get_mut(&client.session) {
-            session.open -= 1;
-            if session.open == 0 {
+        if let Some(session) = self.open.sessions.get(&client.session) {
+            session.open.update(|open| open - 1);
+            if session.open.get() == 0 {
                 self.open.sessions.remove(&client.session);
             }
         }
@@ -187,11 +209,10 @@ impl Shard {
     /// Handles a client frame. Returns false if the connection must be closed.
     pub fn client_frame(&mut self, client: &Client, frame: Frame) -> bool {
         let Frame::Request { id, request } = frame else { return false };
-        let session = self.open.sessions.entry(client.session).or_default();
-        if client.connection < session.newest {
+        if client.connection < client.connections.newest.get() {
             return false;
         }
-        session.newest = client.connection;
+        client.connections.newest.set(client.connection);
         self.client_request(client, id, request);
         self.drain();
         true

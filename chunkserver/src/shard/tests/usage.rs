@@ -73,6 +73,12 @@ fn requests_on_a_superseded_connection_of_a_session_are_rejected() {
     assert!(!shard.client_frame(&first, ask(4)));
     shard.client_gone(&second);
     assert!(!shard.client_frame(&first, ask(5)), "it is not the newest again");
+
+    let [writer, reader] = ["program:writer", "program:reader"].map(|name| {
+        shard.named_client_connected(name.to_owned(), &who(9), Rc::new(SimOutlet::default()))
+    });
+    assert!(shard.client_frame(&reader, ask(6)));
+    assert!(shard.client_frame(&writer, ask(7)), "another certificate cannot claim its session");
 }
 
 #[test]

@@ -48,6 +48,18 @@ pub struct ChunkserverFile {
     /// Prometheus metrics address (default 127.0.0.1:7491, or a fallback port if in use)
     #[arg(long)]
     pub metrics_listen: Option<SocketAddr>,
+    /// Group whose members may read the metrics, besides root and this user; without it, --metrics-listen admits everyone
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_METRICS_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub metrics_group: Option<String>,
+    /// Group whose members have every right without a certificate, besides root and this user
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_ADMIN_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub admin_group: Option<String>,
+    /// Give full access to other hosts without a certificate, as `TIDEWATER_ALLOW_PLAINTEXT=1` does
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_plaintext: bool,
     /// Rebuild rate per shard while clients are idle (default 400MiB)
     #[arg(long)]
     pub rebuild_bytes_per_second: Option<ByteSize>,
@@ -178,6 +190,9 @@ impl ChunkserverFile {
             advertise: flags.advertise.or(self.advertise),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
+            metrics_group: flags.metrics_group.or(self.metrics_group),
+            admin_group: flags.admin_group.or(self.admin_group),
+            allow_plaintext: flags.allow_plaintext || self.allow_plaintext,
             rebuild_bytes_per_second: flags
                 .rebuild_bytes_per_second
                 .or(self.rebuild_bytes_per_second),

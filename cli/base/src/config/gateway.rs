@@ -10,6 +10,7 @@ use super::{Count, TlsFile, TopologyFile};
 /// `tidewater gateway run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct GatewayFile {
     /// Meta node addresses (host:port). Defaults to `--endpoint`.
     #[arg(skip)]
@@ -23,10 +24,10 @@ pub struct GatewayFile {
     /// Directory for vhost-user-blk sockets, which `tidewater vm socket` and the libvirt hook request (default none)
     #[arg(long, value_name = "DIR")]
     pub vhost_user_dir: Option<PathBuf>,
-    /// Permissions of the Unix sockets, in octal (default 0660 with --unix-group, otherwise set by the umask)
+    /// Permissions of the Unix sockets, in octal (default 0660 with --unix-group, otherwise 0600)
     #[arg(long, value_name = "MODE")]
     pub unix_mode: Option<String>,
-    /// Group of the Unix sockets, by name or id
+    /// Group whose members may use the Unix sockets without a certificate, besides root and this user
     #[arg(long, value_name = "GROUP")]
     #[serde(deserialize_with = "super::lenient::some_text")]
     pub unix_group: Option<String>,
@@ -41,6 +42,18 @@ pub struct GatewayFile {
     /// Prometheus metrics address (default 127.0.0.1:7492, or a fallback port if in use)
     #[arg(long)]
     pub metrics_listen: Option<SocketAddr>,
+    /// Group whose members may read the metrics, besides root and this user; without it, --metrics-listen admits everyone
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_METRICS_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub metrics_group: Option<String>,
+    /// Group whose members may use the TCP port without a certificate, besides root and this user
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_NBD_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub nbd_group: Option<String>,
+    /// Give full access to other hosts without a certificate, as `TIDEWATER_ALLOW_PLAINTEXT=1` does
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_plaintext: bool,
     /// How long a request waits for unavailable servers before failing with EIO (default 10m)
     #[arg(long)]
     pub io_timeout: Option<Span>,
@@ -162,6 +175,9 @@ impl GatewayFile {
             reconnect_on_resize: flags.reconnect_on_resize.or(self.reconnect_on_resize),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
+            metrics_group: flags.metrics_group.or(self.metrics_group),
+            nbd_group: flags.nbd_group.or(self.nbd_group),
+            allow_plaintext: flags.allow_plaintext || self.allow_plaintext,
             io_timeout: flags.io_timeout.or(self.io_timeout),
             threads: flags.threads.or(self.threads),
             volume_threads: flags.volume_threads.or(self.volume_threads),

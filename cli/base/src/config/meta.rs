@@ -48,6 +48,18 @@ pub struct MetaFile {
     /// Prometheus metrics address (default 127.0.0.1:7490, or a fallback port if in use)
     #[arg(long)]
     pub metrics_listen: Option<SocketAddr>,
+    /// Group whose members may read the metrics, besides root and this user; without it, --metrics-listen admits everyone
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_METRICS_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub metrics_group: Option<String>,
+    /// Group whose members have every right without a certificate, besides root and this user
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_ADMIN_GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub admin_group: Option<String>,
+    /// Give full access to other hosts without a certificate, as `TIDEWATER_ALLOW_PLAINTEXT=1` does
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_plaintext: bool,
     /// This machine stores no volume data, breaks ties between those that do, and is the preferred leader (default
     /// false)
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
@@ -93,8 +105,8 @@ pub struct MetaFile {
     /// Database for the history of load (default embedded)
     #[arg(long)]
     pub history: Option<HistoryName>,
-    /// Base URL of the Prometheus or InfluxDB server
-    #[arg(long)]
+    /// Base URL of the Prometheus or InfluxDB server; only the file's key may contain a password
+    #[arg(long, value_parser = url_without_password)]
     pub history_url: Option<String>,
     /// InfluxDB database (default tidewater)
     #[arg(long)]
@@ -113,6 +125,15 @@ pub struct MetaFile {
     pub snapshot_interval: Option<Span>,
 }
 
+fn url_without_password(url: &str) -> Result<String, &'static str> {
+    if url.contains('@') {
+        return Err(
+            "every user can read a command line; set `history-url` in the file named with --config",
+        );
+    }
+    Ok(url.to_owned())
+}
+
 impl MetaFile {
     /// Overrides the file's settings with those given in `flags`.
     #[must_use]
@@ -126,6 +147,9 @@ impl MetaFile {
             advertise: flags.advertise.or(self.advertise),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
+            metrics_group: flags.metrics_group.or(self.metrics_group),
+            admin_group: flags.admin_group.or(self.admin_group),
+            allow_plaintext: flags.allow_plaintext || self.allow_plaintext,
             witness: flags.witness.or(self.witness),
             witness_lead_after: flags.witness_lead_after.or(self.witness_lead_after),
             heartbeat_interval: flags.heartbeat_interval.or(self.heartbeat_interval),

@@ -2,6 +2,7 @@
 //!
 //! At start-up these types are converted to the configuration structs of the server crates.
 
+mod access;
 mod chunkserver;
 mod count;
 mod file;
@@ -12,6 +13,7 @@ mod meta;
 mod meta_server;
 mod tls;
 
+pub use access::{check_plaintext, group_id, install_users};
 pub use chunkserver::{
     ChunkserverFile, DeviceFile, JournalFile, LimitsFile, TierName, TopologyFile,
 };
@@ -19,7 +21,7 @@ pub use count::Count;
 pub use file::{read, read_text};
 pub use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
 pub use meta::{HistoryName, MetaFile};
-pub use tls::{TlsFile, TlsModeName, warn_of_plaintext};
+pub use tls::{TlsFile, TlsModeName};
 
 use crate::failure::{Code, Failure};
 

@@ -1,6 +1,6 @@
 //! The `[tls]` table of a server's configuration.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::tls::{self, Credentials, Mode, Role};
@@ -72,22 +72,6 @@ impl TlsFile {
         }
         tls::install(Some(credentials));
         Ok(())
-    }
-}
-
-/// Logs a warning for each address beyond loopback that accepts plaintext.
-pub fn warn_of_plaintext<'a>(addresses: impl IntoIterator<Item = &'a SocketAddr>) {
-    if matches!(tls::current(), Ok(Some(credentials)) if credentials.mode() == Mode::Require) {
-        return;
-    }
-    for address in addresses.into_iter().filter(|a| !a.ip().to_canonical().is_loopback()) {
-        // `RUST_LOG` filters select the servers' start-up messages by the prefix `tidewater_cli`.
-        tracing::warn!(
-            target: "tidewater_cli::config::tls",
-            %address,
-            "accepting plaintext beyond loopback: anyone who can reach this address has full access; \
-             see docs/guides/security.md"
-        );
     }
 }
 

@@ -6,12 +6,15 @@ use std::{
     fs::{self, File, TryLockError},
     io::{self, Write as _},
     net::SocketAddr,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
 use tidewater_base::{
-    config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
+    config::{
+        self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, check_plaintext,
+        required,
+    },
     failure::{Code, Failure},
     file_system::{check_free_space, check_on_disk},
 };
@@ -112,6 +115,7 @@ fn meta(args: &Options) -> Result<SocketAddr, Failure> {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
         server_address(listen, SERVERS_MAX - 1, 1)?;
         // A saved address cannot be changed.
+        check_plaintext(&[listen])?;
         check_free(listen, "--listen")?;
         let file = MetaFile {
             id: Some(1),
@@ -223,6 +227,9 @@ fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
     };
     let listen = args.nbd_listen.or(file.listen).unwrap_or_else(|| DEFAULT_NBD.into());
     if file.listen.replace(listen) != Some(listen) {
+        if !file.allow_plaintext && file.tls.is_unset() {
+            check_plaintext(&[listen])?;
+        }
         write(daemon, &file)?;
     }
     Ok(listen)
@@ -233,7 +240,9 @@ pub(super) fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<()
     let path = config_path(daemon);
     let partial = format!(".{daemon}.partial");
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
-    let written = File::create(&partial).and_then(|mut file| {
+    let created =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial);
+    let written = created.and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&partial, &path)?;

@@ -60,7 +60,8 @@ export function queryString(parameters) {
  * @returns {Promise<Views[V]>}
  */
 export async function get(view, parameters = {}) {
-  const { response, body } = await send(`${view}?${queryString(parameters)}`);
+  const headers = { "x-tidewater-login": token.get() ?? "" };
+  const { response, body } = await send(`${view}?${queryString(parameters)}`, { headers });
   if (response.ok) return body;
   if (response.status === 501) throw new Unsupported("the meta nodes run an earlier release; upgrade them to see this");
   // A view only reads, so the warning about a timed-out change does not apply.

@@ -5,8 +5,6 @@ use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
 use super::site::{PLAINTEXT, Site};
 use crate::{shell::LIMIT, tool::have};
 
-const WARNING: &str = "accepting plaintext beyond loopback";
-
 #[test]
 fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
     if !have(&["bash", "nbdcopy"]) {
@@ -48,21 +46,23 @@ fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
     site.shell.run(&format!(
         "nbdcopy 'nbds://127.0.0.1:{port}/v?tls-certificates=alice' - | cmp - image"
     ));
-    assert!(!site.shell.printed().contains(WARNING), "loopback needs no warning");
 }
 
 #[test]
-fn only_plaintext_beyond_loopback_is_warned_of() {
-    for (flags, is_warned) in
-        [("", true), ("--tls-dir m1 --tls-mode prefer", true), ("--tls-dir m1", false)]
-    {
+fn only_a_server_that_requires_tls_listens_beyond_loopback_by_default() {
+    for (flags, starts) in [
+        ("", false),
+        ("--tls-dir m1 --tls-mode prefer", false),
+        ("--tls-dir m1 --tls-mode prefer --allow-plaintext", true),
+        ("--tls-dir m1", true),
+    ] {
         let site = Site::new(1, 0);
         let port = site.metas[0].port();
         let _server = site.shell.start(&format!(
             "tidewater meta run --id 1 --data-dir data --metrics-listen 127.0.0.1:0 \
              --listen 0.0.0.0:{port} --advertise 127.0.0.1:{port} {flags}"
         ));
-        site.await_log("meta node started");
-        assert_eq!(site.shell.printed().contains(WARNING), is_warned, "{flags}");
+        site.await_log(if starts { "meta node started" } else { "refusing to accept plaintext" });
+        assert_eq!(site.path("data").exists(), starts, "{flags}");
     }
 }

@@ -50,7 +50,7 @@ impl Access {
             Caller::Certified(identity) if identity.role == Role::Program => {
                 Some((identity, self.names.as_ref()?))
             }
-            Caller::Certified(_) | Caller::Trusted | Caller::Anonymous => None,
+            Caller::Certified(_) | Caller::Trusted | Caller::Refused(_) | Caller::Anonymous => None,
         }
     }
 
@@ -77,7 +77,7 @@ impl Access {
     pub(crate) fn matches(&self, name: &str, right: Right) -> bool {
         match &self.caller {
             Caller::Trusted => true,
-            Caller::Anonymous => false,
+            Caller::Refused(_) | Caller::Anonymous => false,
             Caller::Certified(identity) => right.is_held(identity, name),
         }
     }

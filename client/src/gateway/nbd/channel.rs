@@ -3,14 +3,22 @@
 //! A client that abandons a connection may resend its requests on another and then write newer data. Executing the
 //! abandoned requests afterwards would overwrite that data, so delayed input is used only if its socket is still open.
 
-use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::fd::{BorrowedFd, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tidewater_proto::tls::{self, Caller, Mode, Stream};
+use tidewater_proto::{
+    tls::{self, Caller, Mode, Stream},
+    users::Users,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::starttls::upgrade;
+use super::{refusal::reject, starttls::upgrade};
 use crate::{
     gateway::metrics::GatewayMetrics,
     nbd::{Limits, Session},
@@ -29,6 +37,23 @@ const FAILOVER_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Time allowed for the client's kernel to signal that its socket is closed.
 const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(50);
+
+/// The kind of listener that has accepted a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Tcp,
+    Unix(Users),
+}
+
+impl Origin {
+    /// The reason why the client needs a certificate, if it does.
+    async fn refusal(self, socket: BorrowedFd<'_>) -> Option<String> {
+        match self {
+            Self::Tcp => Users::of_process().refusal(socket, "nbd-group").await,
+            Self::Unix(users) => users.refusal(socket, "unix-group").await,
+        }
+    }
+}
 
 /// The part of a connection that can move to another event loop.
 pub(super) struct Channel {
@@ -67,23 +92,28 @@ impl Channel {
     /// Offers TLS if the process has credentials. Returns `None` if `stop` is cancelled meanwhile.
     pub(super) async fn open(
         socket: impl Socket,
-        is_tcp: bool,
+        origin: Origin,
         metrics: GatewayMetrics,
         stop: CancellationToken,
     ) -> io::Result<Option<(Self, Caller)>> {
         let credentials = tls::current().map_err(io::Error::other)?;
         let duplicate = socket.as_fd().try_clone_to_owned()?;
+        let is_tls_only = origin == Origin::Tcp
+            && credentials.as_ref().is_some_and(|tls| tls.mode() == Mode::Require);
+        let refusal = if is_tls_only { None } else { origin.refusal(socket.as_fd()).await };
         let socket = Movable::new(socket);
         let mut session = Session::new(Arc::default(), Limits::default());
         session.resolve_on_demand();
         let stream = if let Some(credentials) = credentials {
-            // File permissions protect a Unix socket.
-            let is_required = is_tcp && credentials.mode() == Mode::Require;
+            let is_required = is_tls_only || refusal.is_some();
             let upgrade = Box::pin(upgrade(socket, &credentials, is_required));
             let upgraded = stop.run_until_cancelled(timeout(UPGRADE_MAX, upgrade)).await;
             let Some((stream, input)) = upgraded.transpose()?.transpose()? else { return Ok(None) };
             session.resume(&input, stream.caller() != Caller::Trusted);
             stream
+        } else if let Some(why) = refusal {
+            reject(socket, &why).await;
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         } else {
             Stream::trusted(socket)
         };

@@ -4,6 +4,7 @@ mod channel;
 mod command;
 mod connection;
 mod handshake;
+mod refusal;
 mod server;
 mod starttls;
 

@@ -1,20 +1,19 @@
 //! Accepts clients on TCP and unix sockets and serves the exports to them.
 
-use std::{rc::Rc, time::Duration};
+use std::rc::Rc;
 
-use tidewater_proto::{socket, unix};
+use tidewater_proto::{socket, unix, users::Users};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, UnixListener},
     task::{JoinSet, spawn_local},
-    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    channel::Channel,
+    channel::{Channel, Origin},
     connection::Ended,
     handshake::{serve_devices, serve_volumes},
+    refusal::reject,
 };
 use crate::{
     device::LocalBlockDevice,
@@ -24,15 +23,12 @@ use crate::{
         listeners::{Listeners, Unlink, accept_failed},
         metrics::GatewayMetrics,
     },
-    nbd::handshake,
     session::LocalVolume,
     socket::Socket,
 };
 
 /// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
 const SURPLUS_MAX: usize = 64;
-
-const REFUSAL_MAX: Duration = Duration::from_secs(1);
 
 /// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
 pub struct Server<D> {
@@ -68,15 +64,15 @@ impl<D: LocalBlockDevice> Server<D> {
 
     /// Serves clients until `stop` is cancelled, then waits for in-flight requests.
     ///
-    /// If the process has [TLS](crate::tls) credentials, TCP clients must use STARTTLS. On Unix sockets it is optional,
-    /// because file permissions protect them.
+    /// If the process has [TLS](crate::tls) credentials, TCP clients must use STARTTLS. On Unix sockets it is optional.
+    /// A client without a certificate must be among the listener's [`Users`].
     pub async fn serve(self: &Rc<Self>, listeners: Listeners, stop: CancellationToken) {
         let mut accepting = JoinSet::new();
         for listener in listeners.tcp {
             accepting.spawn_local(Rc::clone(self).accept_tcp(listener, stop.clone()));
         }
-        for (file, listener) in listeners.unix {
-            accepting.spawn_local(Rc::clone(self).accept_unix(file, listener, stop.clone()));
+        for (file, listener, users) in listeners.unix {
+            accepting.spawn_local(Rc::clone(self).accept_unix(file, listener, users, stop.clone()));
         }
         while let Some(result) = accepting.join_next().await {
             if let Err(error) = result {
@@ -94,7 +90,7 @@ impl<D: LocalBlockDevice> Server<D> {
                         tracing::debug!(%peer, %error, "cannot configure the client socket");
                         continue;
                     }
-                    self.spawn(socket, true, &stop);
+                    self.spawn(socket, Origin::Tcp, &stop);
                 }
                 Err(error) => accept_failed(&error).await,
             }
@@ -105,13 +101,14 @@ impl<D: LocalBlockDevice> Server<D> {
         self: Rc<Self>,
         file: Option<Unlink>,
         listener: UnixListener,
+        users: Users,
         stop: CancellationToken,
     ) {
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             // With the default buffer, a large reply takes several round trips through the scheduler.
             let widened = accepted.map(|(socket, _)| socket).inspect(socket::widen);
             match widened.and_then(unix::Stream::new) {
-                Ok(socket) => self.spawn(socket, false, &stop),
+                Ok(socket) => self.spawn(socket, Origin::Unix(users), &stop),
                 Err(error) => accept_failed(&error).await,
             }
         }
@@ -119,7 +116,7 @@ impl<D: LocalBlockDevice> Server<D> {
         drop(listener);
     }
 
-    fn spawn(self: &Rc<Self>, socket: impl Socket, is_tcp: bool, stop: &CancellationToken) {
+    fn spawn(self: &Rc<Self>, socket: impl Socket, origin: Origin, stop: &CancellationToken) {
         let Some(open) = self.metrics.connection_opened(self.max_connections) else {
             tracing::warn!(
                 limit = self.max_connections,
@@ -129,7 +126,7 @@ impl<D: LocalBlockDevice> Server<D> {
             if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
                 let counted = Rc::clone(&self.surplus);
                 spawn_local(async move {
-                    reject(socket).await;
+                    reject(socket, "too many connections").await;
                     drop(counted);
                 });
             }
@@ -138,7 +135,7 @@ impl<D: LocalBlockDevice> Server<D> {
         let server = Rc::clone(self);
         let stop = stop.clone();
         spawn_local(async move {
-            let ended = match Channel::open(socket, is_tcp, server.metrics.clone(), stop).await {
+            let ended = match Channel::open(socket, origin, server.metrics.clone(), stop).await {
                 Ok(Some((channel, caller))) => match &server.exports {
                     Exports::Devices(exports) => serve_devices(channel, caller, exports).await,
                     Exports::Volumes(admission) => serve_volumes(channel, caller, admission).await,
@@ -152,29 +149,17 @@ impl<D: LocalBlockDevice> Server<D> {
     }
 }
 
-/// Rejects a client over the connection limit by answering its first option with an error.
-async fn reject(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
-    let replied = async {
-        socket.write_all(&handshake::greeting()).await?;
-        let mut option = [0; handshake::FIRST_OPTION_BYTES];
-        socket.read_exact(&mut option).await?;
-        socket.write_all(&handshake::refusal(&option, "too many connections")).await?;
-        socket.shutdown().await?;
-        // Closing with unread input would reset the connection and discard the reply.
-        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
-    };
-    if !matches!(timeout(REFUSAL_MAX, replied).await, Ok(Ok(_))) {
-        tracing::debug!("could not deliver the connection-limit error");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::{cell::Cell, sync::Arc};
 
     use bytes::BufMut as _;
     use tidewater_proto::rpc;
-    use tokio::{net::TcpStream, task::LocalSet};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+        task::LocalSet,
+    };
 
     use super::*;
     use crate::{

@@ -2,22 +2,14 @@
 
 use std::{
     fmt, fs,
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     os::{fd::OwnedFd, unix::fs::MetadataExt as _},
     path::Path,
 };
 
-use bytes::{Buf as _, BufMut as _};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use serde::{Deserialize, Serialize};
 use socket2::SockRef;
-
-// From linux/sock_diag.h and linux/inet_diag.h.
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const REQUEST_BYTES: u32 = 72;
-const STATE_AT: usize = 17;
-const USER_AT: usize = 80;
-const ESTABLISHED: u8 = 1;
+use tidewater_proto::users::{TcpSocket, tcp_socket};
 
 /// A client, as precisely as the kernel lets the gateway know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,9 +50,11 @@ impl ClientId {
             return Some(process.unwrap_or(Self::User(credentials.uid())));
         };
         let other = SockRef::from(socket).peer_addr().ok()?.as_socket()?;
-        Some(match local_socket(other, own) {
-            Some((user, inode)) => owner(user, inode).unwrap_or(Self::User(user)),
-            None => Self::Host(other.ip().to_canonical()),
+        Some(match tcp_socket(other, own) {
+            Ok(Some(TcpSocket::Open { user, inode })) => {
+                owner(user, inode).unwrap_or(Self::User(user))
+            }
+            _ => Self::Host(other.ip().to_canonical()),
         })
     }
 
@@ -81,43 +75,6 @@ impl ClientId {
     pub(super) fn has_exited(self) -> bool {
         matches!(self, Self::Process { pid, .. } if Self::process(pid) != Some(self))
     }
-}
-
-/// The user and the inode of the TCP socket of this network namespace that is connected `from` one address `to` another.
-fn local_socket(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
-    let is_v4 = from.ip().to_canonical().is_ipv4();
-    let mut request = Vec::new();
-    request.put_u32_ne(REQUEST_BYTES);
-    request.put_u16_ne(SOCK_DIAG_BY_FAMILY);
-    request.put_u16_ne(libc::NLM_F_REQUEST as u16);
-    request.put_u64_ne(0);
-    let family = if is_v4 { libc::AF_INET } else { libc::AF_INET6 };
-    request.put_slice(&[family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
-    request.put_u32_ne(u32::MAX);
-    request.put_u16(from.port());
-    request.put_u16(to.port());
-    for address in [from, to] {
-        match address.ip().to_canonical() {
-            IpAddr::V4(address) => request.extend([&address.octets()[..], &[0; 12]].concat()),
-            IpAddr::V6(address) => request.extend(address.octets()),
-        }
-    }
-    // Any interface, and no cookie.
-    request.put_u32_ne(0);
-    request.put_u64_ne(u64::MAX);
-    let family = AddressFamily::NETLINK;
-    let kind = SocketType::DGRAM;
-    let socket =
-        rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
-    let socket = socket.ok()?;
-    let mut reply = [0; 512];
-    rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;
-    rustix::net::recv(&socket, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
-    // Without such a connection, the kernel describes a listener on that port.
-    let is_found =
-        (&reply[4..]).get_u16_ne() == SOCK_DIAG_BY_FAMILY && reply[STATE_AT] == ESTABLISHED;
-    let mut fields = &reply[USER_AT..];
-    is_found.then(|| (fields.get_u32_ne(), fields.get_u32_ne()))
 }
 
 /// The process of `user` that has the socket open. Only root can inspect another user's processes.
@@ -153,6 +110,5 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let _client = TcpStream::connect(address).unwrap();
         assert_eq!(ClientId::of(&listener.accept().unwrap().0.into()).await, own);
-        assert_eq!(local_socket(address, ([127, 0, 0, 1], 1).into()), None, "only a listener");
     }
 }

@@ -5,13 +5,16 @@ use std::{
     collections::VecDeque,
     fs::{self, DirBuilder},
     io,
-    os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::fs::DirBuilderExt as _,
+    },
     rc::Rc,
     time::Duration,
 };
 
 use futures::{FutureExt as _, StreamExt as _, stream};
-use tidewater_proto::tls::Caller;
+use tidewater_proto::{tls::Caller, users::Users};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
@@ -66,7 +69,7 @@ impl Server {
             .run(control))
     }
 
-    async fn run(self: Rc<Self>, control: (Unlink, UnixListener)) {
+    async fn run(self: Rc<Self>, control: (Unlink, UnixListener, Users)) {
         // The files of the sockets outlast the gateway, as the record of the sockets that guests will reconnect to.
         let files = fs::read_dir(self.directory.path()).into_iter().flatten().flatten();
         let names: Vec<_> = files.filter_map(|file| self.directory.export(&file.path())).collect();
@@ -77,15 +80,18 @@ impl Server {
         }
         let requests = stream::repeat(&control.1).then(accept);
         let answers = requests.for_each_concurrent(REQUESTS_MAX, |socket| {
-            timeout(REQUEST_TIMEOUT, self.answer(socket)).map(drop)
+            timeout(REQUEST_TIMEOUT, self.answer(socket, control.2)).map(drop)
         });
         self.stop.run_until_cancelled(answers).await;
         self.sockets.take();
     }
 
-    async fn answer(self: &Rc<Self>, mut socket: UnixStream) -> io::Result<()> {
+    async fn answer(self: &Rc<Self>, mut socket: UnixStream, users: Users) -> io::Result<()> {
         let mut name = String::new();
         (&mut socket).take(PATH_BYTES_MAX as u64).read_to_string(&mut name).await?;
+        if let Some(why) = users.refusal(socket.as_fd(), "unix-group").await {
+            return socket.write_all(why.as_bytes()).await;
+        }
         let reply = match self.admission.catalog.may_exist(name.clone()).await {
             Ok(true) => self.listen(&name).map_or_else(|e| e.to_string(), |()| CREATED.to_owned()),
             Ok(false) => UNKNOWN.to_owned(),
@@ -111,14 +117,15 @@ impl Server {
         }
         // The rename replaces an earlier run's file atomically, so that a crash cannot lose the socket.
         let temporary = self.directory.path().join("new");
-        let (_unlink, listener) = bind_unix(&temporary, self.admission.settings.unix_permissions)?;
+        let (_unlink, listener, users) =
+            bind_unix(&temporary, self.admission.settings.unix_permissions)?;
         fs::rename(temporary, path)?;
-        let task = spawn_local(Rc::clone(self).accept_clients(listener, name.to_owned()));
+        let task = spawn_local(Rc::clone(self).accept_clients(listener, users, name.to_owned()));
         sockets.push_back((name.to_owned(), AbortOnDropHandle::new(task)));
         Ok(())
     }
 
-    async fn accept_clients(self: Rc<Self>, listener: UnixListener, export: String) {
+    async fn accept_clients(self: Rc<Self>, listener: UnixListener, users: Users, export: String) {
         let limit = self.admission.settings.config.max_connections;
         while let Some(socket) = self.stop.run_until_cancelled(accept(&listener)).await {
             let Some(open) = self.metrics.connection_opened(limit) else {
@@ -129,7 +136,7 @@ impl Server {
             let export = export.clone();
             spawn_local(async move {
                 let ended = match socket.into_std() {
-                    Ok(socket) => server.serve_client(socket.into(), &export).await,
+                    Ok(socket) => server.serve_client(socket.into(), users, &export).await,
                     Err(error) => Ended::Fault(error.into()),
                 };
                 // The protocol cannot send a reason, so only this log has it.
@@ -143,8 +150,10 @@ impl Server {
         }
     }
 
-    async fn serve_client(&self, socket: OwnedFd, name: &str) -> Ended {
-        // File permissions protect the socket.
+    async fn serve_client(&self, socket: OwnedFd, users: Users, name: &str) -> Ended {
+        if let Some(why) = users.refusal(socket.as_fd(), "unix-group").await {
+            return Ended::Refused(why);
+        }
         let client = self.admission.identify(Caller::Trusted, &socket).await;
         let Some(mut client) = client else { return Ended::Left };
         let found = self.stop.run_until_cancelled(client.find_or_wait(name, &socket)).await;

@@ -77,9 +77,12 @@ impl Forwarder {
         let agent = request.headers().get(http::header::USER_AGENT)?.to_str().ok()?;
         let unreachable = requested_by(agent)?;
         let sender = request.extensions().get::<Sender>()?;
-        // While TLS is being enabled, this node may trust a plaintext caller that the leader would refuse.
-        let is_eligible =
-            self.credentials.is_none() || matches!(sender.caller, Caller::Certified(_));
+        let is_eligible = match sender.caller {
+            Caller::Certified(_) => true,
+            // While TLS is being enabled, this node may trust a plaintext caller that the leader would refuse.
+            Caller::Trusted => self.credentials.is_none(),
+            Caller::Refused(_) | Caller::Anonymous => false,
+        };
         is_eligible.then(|| (sender.clone(), unreachable.to_owned()))
     }
 

@@ -20,10 +20,10 @@ pub(super) struct Announcer {
     cluster: OnceLock<String>,
 }
 
-/// Raft has its own membership, and a caller without a certificate must learn nothing.
+/// Raft has its own membership, and a refused caller must learn nothing.
 pub(super) fn is_announced_to(request: &Request) -> bool {
     let sender = request.extensions().get::<Sender>();
-    sender.is_some_and(|sender| sender.caller != Caller::Anonymous)
+    sender.is_some_and(|sender| matches!(sender.caller, Caller::Trusted | Caller::Certified(_)))
         && !request.uri().path().starts_with("/tidewater.v1.Raft/")
 }
 

@@ -92,6 +92,10 @@ where
                 return Box::pin(self.inner.call(request));
             }
             Some(Sender { caller: Caller::Certified(identity), chain }) => (identity, chain),
+            Some(Sender { caller: Caller::Refused(stranger), .. }) => {
+                let status = Status::unauthenticated(stranger.refusal("admin-group"));
+                return Box::pin(async move { Ok(status.into_http()) });
+            }
             Some(Sender { caller: Caller::Anonymous, .. }) | None => {
                 let status = Status::unauthenticated("the cluster requires a TLS certificate");
                 return Box::pin(async move { Ok(status.into_http()) });

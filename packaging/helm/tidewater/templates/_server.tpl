@@ -32,6 +32,10 @@ env:
   {{- include "tidewater.fieldVariable" (list "NODE_NAME" "spec.nodeName") | nindent 2 }}
   {{- include "tidewater.fieldVariable" (list "NODE_ADDRESS" "status.hostIP") | nindent 2 }}
   - {name: META_PORT, value: {{ $root.Values.cluster.meta.port | int | quote }}}
+  {{- if eq $root.Values.cluster.metricsAddress "127.0.0.1" }}
+  # The metrics name volumes, so the node's other users may not read them. The kubelet runs as root.
+  - {name: TIDEWATER_METRICS_GROUP, value: "0"}
+  {{- end }}
 # The user is root, who owns the directories that the kubelet creates, but it has no capabilities.
 securityContext:
   {{- include "tidewater.unprivileged" $root | nindent 2 }}

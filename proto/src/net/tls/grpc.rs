@@ -1,6 +1,6 @@
 //! gRPC channels and listeners that use the process's credentials.
 
-use std::{error::Error, io, iter, time::Duration};
+use std::{error::Error, io, iter, os::fd::AsFd as _, time::Duration};
 
 use futures::{StreamExt as _, future::ready};
 use hyper_util::rt::TokioIo;
@@ -12,7 +12,7 @@ use tokio::{
 use tonic::transport::{Channel, Endpoint, Uri, server::Connected};
 
 use super::{Caller, Credentials, Mode, Stream};
-use crate::meta_client::CONNECT_TIMEOUT;
+use crate::{meta_client::CONNECT_TIMEOUT, users};
 
 /// Time to connect, handshake and receive the server's settings. This takes three round trips and work by the server,
 /// so the limit for a TCP connection alone would lock clients out of a distant or busy node.
@@ -20,10 +20,11 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Concurrent handshakes per listener. Further connections wait in the kernel's backlog.
 const HANDSHAKES_MAX: usize = 1_024;
 
-/// A failed TLS handshake with a meta node.
+/// A connection to a meta node that failed because one end does not trust the other.
 #[derive(Debug, thiserror::Error)]
-#[error("TLS handshake with {address} failed: {reason}")]
+#[error("{handshake} with {address} failed: {reason}")]
 pub(crate) struct HandshakeError {
+    handshake: &'static str,
     address: String,
     reason: String,
 }
@@ -37,20 +38,40 @@ impl HandshakeError {
 
 /// Creates a channel that connects on first use. Every gRPC channel is created here.
 pub fn channel(endpoint: &Endpoint, credentials: Option<&Credentials>) -> Channel {
-    let Some(credentials) = credentials.filter(|tls| tls.mode() != Mode::Allow).cloned() else {
-        return endpoint.connect_lazy();
-    };
-    let connector = tower::service_fn(move |uri| connect(credentials.clone(), uri));
-    endpoint.clone().connect_timeout(SET_UP_TIMEOUT).connect_with_connector_lazy(connector)
+    let endpoint = endpoint.clone().connect_timeout(SET_UP_TIMEOUT);
+    match credentials.filter(|tls| tls.mode() != Mode::Allow).cloned() {
+        Some(credentials) => {
+            let connector = tower::service_fn(move |uri| connect_tls(credentials.clone(), uri));
+            endpoint.connect_with_connector_lazy(connector)
+        }
+        None => endpoint.connect_with_connector_lazy(tower::service_fn(connect_plaintext)),
+    }
 }
 
-async fn connect(
-    credentials: Credentials,
-    uri: Uri,
-) -> Result<TokioIo<BufReader<Stream>>, Box<dyn Error + Send + Sync>> {
+async fn dial(uri: &Uri) -> io::Result<(String, TcpStream)> {
     let address = uri.authority().map(ToString::to_string).unwrap_or_default();
     let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
     socket.set_nodelay(true)?;
+    Ok((address, socket))
+}
+
+async fn connect_plaintext(uri: Uri) -> Result<TokioIo<TcpStream>, Box<dyn Error + Send + Sync>> {
+    let (address, socket) = dial(&uri).await?;
+    match users::check_server(socket.as_fd()) {
+        Ok(()) => Ok(TokioIo::new(socket)),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let reason = error.to_string();
+            Err(HandshakeError { handshake: "plaintext connection", address, reason }.into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn connect_tls(
+    credentials: Credentials,
+    uri: Uri,
+) -> Result<TokioIo<BufReader<Stream>>, Box<dyn Error + Send + Sync>> {
+    let (address, socket) = dial(&uri).await?;
     let handshake = async {
         let mut stream = BufReader::new(credentials.connect(socket).await?.ending_on_renewal());
         // In TLS 1.3 the server's verdict on this certificate follows the handshake. Waiting for its HTTP/2 settings
@@ -72,7 +93,7 @@ async fn connect(
         Some(other) => other.to_string(),
         None => return Err(error.into()),
     };
-    Err(HandshakeError { address, reason }.into())
+    Err(HandshakeError { handshake: "TLS handshake", address, reason }.into())
 }
 
 /// Authenticates accepted connections. tonic puts each one's [`Caller`] in the extensions of its requests.
@@ -83,12 +104,17 @@ pub fn incoming(
     let handshake = move |socket: io::Result<TcpStream>| {
         let credentials = credentials.clone();
         async move {
-            let (socket, credentials) = match (socket, credentials) {
-                (Ok(socket), Some(credentials)) => (socket, credentials),
-                (socket, _) => return Some(socket.map(Stream::trusted)),
+            let socket = match socket {
+                Ok(socket) => socket,
+                Err(error) => return Some(Err(error)),
             };
             let from = socket.peer_addr().ok()?;
-            let accepted = credentials.accept(socket).await;
+            let verdict = users::verdict(socket.as_fd(), credentials.as_ref()).await;
+            let stream = match credentials {
+                Some(credentials) => credentials.accept(socket).await,
+                None => Ok(Stream::trusted(socket)),
+            };
+            let accepted = stream.and_then(|stream| stream.unless_certified(verdict));
             let accepted = accepted.inspect_err(|e| tracing::debug!(%from, %e, "handshake failed"));
             Some(Ok(accepted.ok()?.ending_on_renewal()))
         }

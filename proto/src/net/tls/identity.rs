@@ -4,6 +4,8 @@ use std::{fmt, sync::Arc};
 
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
+use crate::users::Stranger;
+
 /// Prefixes of the URI subject alternative names. URIs rather than subject fields carry the role, so that a CA shared
 /// with other services does not grant one by accident.
 const ROLE_URI: &str = "urn:tidewater:role:";
@@ -187,8 +189,10 @@ impl fmt::Display for Identity {
 /// Who is at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A peer that connected without TLS, which this process allows. All its requests are permitted.
+    /// A peer without a certificate that is among the listener's [users](crate::users). All its requests are permitted.
     Trusted,
+    /// A peer without a certificate that is not among those users. All its requests are denied.
+    Refused(Stranger),
     /// A peer that connected without TLS although this process requires it. All its requests are denied.
     Anonymous,
     /// A peer with a verified certificate.

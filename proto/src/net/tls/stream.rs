@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{Caller, Credentials, Mode, certificate::Certificate, credentials::Peer};
+use super::{Caller, Credentials, certificate::Certificate, credentials::Peer};
 
 /// Time for a peer to complete its handshake, and the lifetime of an anonymous connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,13 +43,23 @@ pub struct Stream {
 
 enum Trust {
     Trusted,
-    Anonymous { deadline: Pin<Box<Sleep>> },
+    /// The connection lasts only long enough for the peer to receive its refusal.
+    Denied {
+        caller: Caller,
+        deadline: Pin<Box<Sleep>>,
+    },
     Certified(Arc<Peer>),
 }
 
+impl Trust {
+    fn denied(caller: Caller) -> Self {
+        Self::Denied { caller, deadline: Box::pin(sleep(HANDSHAKE_TIMEOUT)) }
+    }
+}
+
 impl Credentials {
-    /// Accepts a connection that may be TLS or plaintext. The caller must refuse an [`Anonymous`](Caller::Anonymous)
-    /// peer.
+    /// Accepts a connection that may be TLS or plaintext. A plaintext peer is [`Anonymous`](Caller::Anonymous), and must be
+    /// refused.
     ///
     /// # Errors
     ///
@@ -60,11 +70,7 @@ impl Credentials {
         if first == Some(HANDSHAKE_RECORD) {
             return self.accept_buffered(io).await;
         }
-        let trust = match self.mode() {
-            Mode::Allow | Mode::Prefer => Trust::Trusted,
-            Mode::Require => Trust::Anonymous { deadline: Box::pin(sleep(HANDSHAKE_TIMEOUT)) },
-        };
-        Ok(Stream { io: Box::new(io), trust })
+        Ok(Stream { io: Box::new(io), trust: Trust::denied(Caller::Anonymous) })
     }
 
     /// Accepts a TLS connection, whose caller is always [`Certified`](Caller::Certified).
@@ -114,11 +120,27 @@ impl Stream {
         Self { io: Box::new(io), trust: Trust::Trusted }
     }
 
+    /// Gives a peer without a certificate the verdict of [`Users`](crate::users::Users).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the peer has no certificate, and `verdict` is an error.
+    pub(crate) fn unless_certified(self, verdict: io::Result<Caller>) -> io::Result<Self> {
+        let trust = match self.trust {
+            certified @ Trust::Certified(_) => certified,
+            Trust::Trusted | Trust::Denied { .. } => match verdict? {
+                Caller::Trusted => Trust::Trusted,
+                caller => Trust::denied(caller),
+            },
+        };
+        Ok(Self { io: self.io, trust })
+    }
+
     /// Who is at the other end.
     pub fn caller(&self) -> Caller {
         match &self.trust {
             Trust::Trusted => Caller::Trusted,
-            Trust::Anonymous { .. } => Caller::Anonymous,
+            Trust::Denied { caller, .. } => caller.clone(),
             Trust::Certified(peer) => Caller::Certified(Arc::clone(&peer.identity)),
         }
     }
@@ -128,7 +150,7 @@ impl Stream {
     pub fn peer_chain(&self) -> &[Certificate] {
         match &self.trust {
             Trust::Certified(peer) => &peer.chain,
-            Trust::Trusted | Trust::Anonymous { .. } => &[],
+            Trust::Trusted | Trust::Denied { .. } => &[],
         }
     }
 
@@ -151,8 +173,8 @@ impl Stream {
         let io = Pin::new(&mut *self.io);
         match &mut self.trust {
             Trust::Trusted => poll(io, cx),
-            Trust::Anonymous { deadline } => match deadline.as_mut().poll(cx) {
-                Poll::Ready(()) => ended("TLS is required"),
+            Trust::Denied { deadline, .. } => match deadline.as_mut().poll(cx) {
+                Poll::Ready(()) => ended("the peer has no certificate"),
                 Poll::Pending => poll(io, cx),
             },
             Trust::Certified(peer) => {
