@@ -1,7 +1,7 @@
 //! Runs the program once, and judges its health from its check and probes.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     future::pending,
     net::SocketAddr,
     pin::pin,
@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     config::Config,
     init::{Event, Order},
+    ownership::{NotOwned, Ownership},
     probe::probe,
     sandbox::Sandbox,
 };
@@ -33,11 +34,38 @@ pub(super) struct Socket<'a> {
     request: Option<&'a [u8]>,
     backend: Arc<Backend>,
     answers: Cell<bool>,
+    /// Set if the latest probe did not find the program at the address.
+    not_owned: RefCell<Option<NotOwned>>,
 }
 
 impl Socket<'_> {
     fn is_sibling(&self, other: &Self) -> bool {
         (self.port, self.protocol) == (other.port, other.protocol)
+    }
+
+    fn problem(&self) -> String {
+        match &*self.not_owned.borrow() {
+            Some(why) => format!("port {} does not answer: {why}", self.port),
+            None => format!("port {} does not answer", self.port),
+        }
+    }
+
+    /// Records the result of a check of the address's owner, and returns whether the program has it.
+    fn record_owner(&self, not_owned: Option<NotOwned>) -> bool {
+        if let Some(why) = &not_owned
+            && *self.not_owned.borrow() != not_owned
+            && !matches!(why, NotOwned::Unbound(_))
+        {
+            tracing::warn!(port = self.port, "{why}");
+            self.backend.set_available(false);
+            // UDP flows, and connections since the previous probe, would otherwise stay with the other process.
+            if matches!(why, NotOwned::Foreign(_)) {
+                self.backend.reset();
+            }
+        }
+        let is_owned = not_owned.is_none();
+        self.not_owned.replace(not_owned);
+        is_owned
     }
 }
 
@@ -73,6 +101,7 @@ impl<'a> Health<'a> {
                     .map(|(_, request)| &request[..]),
                 backend: active.add_backend(protocol, port, *address),
                 answers: Cell::new(false),
+                not_owned: RefCell::default(),
             }
         });
         let sockets = sockets.collect();
@@ -101,8 +130,9 @@ impl<'a> Health<'a> {
         self.withdraw();
         self.healthy_for.take();
         sandbox.order(Order::Start).await;
+        let init = sandbox.pid;
         let mut probes = pin!(async {
-            join_all(self.sockets.iter().map(|socket| self.watch(socket))).await;
+            join_all(self.sockets.iter().map(|socket| self.watch(socket, init))).await;
             pending::<()>().await;
         });
         let mut open = pin!(async {
@@ -131,7 +161,7 @@ impl<'a> Health<'a> {
             };
             let is_dead = |socket: &&Socket<'_>| !self.has_answering_sibling(socket);
             let problem = match self.sockets.iter().find(is_dead) {
-                Some(socket) => format!("port {} does not answer", socket.port),
+                Some(socket) => socket.problem(),
                 None if !passes => "the check fails".to_owned(),
                 None => String::new(),
             };
@@ -186,12 +216,16 @@ impl<'a> Health<'a> {
         self.sockets.iter().any(|other| other.is_sibling(socket) && other.answers.get())
     }
 
-    async fn watch(&self, socket: &Socket<'_>) {
+    async fn watch(&self, socket: &Socket<'_>, init: u32) {
+        let mut ownership = Ownership::new(init, socket.protocol, socket.address);
         loop {
             let began = Instant::now();
+            let is_owned = socket.record_owner(ownership.check().await.err());
             let probed = probe(socket.protocol, socket.address, socket.request);
-            let answers = matches!(timeout(self.config.probe_timeout, probed).await, Ok(Ok(())));
-            if answers || self.stalled_at.get() < began {
+            let answers =
+                is_owned && matches!(timeout(self.config.probe_timeout, probed).await, Ok(Ok(())));
+            // A stall of the storage excuses a slow answer, but not a lost port.
+            if answers || !is_owned || self.stalled_at.get() < began {
                 let answered = socket.answers.replace(answers);
                 // Without a sibling, the connections have nowhere better to go.
                 if answered && !answers && self.has_answering_sibling(socket) {

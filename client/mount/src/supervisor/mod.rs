@@ -3,6 +3,8 @@
 pub(crate) mod config;
 mod health;
 pub(crate) mod init;
+mod listeners;
+mod ownership;
 mod probe;
 mod sandbox;
 
