@@ -22,3 +22,6 @@ pub fn covers(sent_ms: u64, now_ms: u64) -> bool {
 pub fn opens_at(fenced_ms: u64, must_wait: bool) -> u64 {
     fenced_ms + if must_wait { LEASE_MS } else { 0 }
 }
+
+/// Hosts of redirectors without TLS that one heartbeat of an agent names.
+pub const REPORTED_REDIRECTORS_MAX: usize = 256;

@@ -1,29 +1,29 @@
 //! The gate: forwards redirectors' traffic to the program while its generation holds the lease (INV-GATE).
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
+use bytes::BufMut as _;
 use socket2::SockRef;
-use tidewater_proto::gate_lease::RENEW_MS;
+use tidewater_proto::{gate_lease::RENEW_MS, tls::pki::Certificate};
 use tokio::{
-    io::{AsyncWriteExt as _, Interest},
-    net::{TcpListener, TcpStream, UdpSocket},
+    io::AsyncWriteExt as _,
+    net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore, watch},
-    time::{interval, sleep, timeout},
+    time::{sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
-use super::backend::{Backends, Protocol};
+use super::{
+    backend::{Backends, Protocol},
+    subscribers::{Ciphers, PlaintextHosts},
+};
 use crate::relay::{
-    self, BUFFER_BYTES,
-    flows::Flows,
+    self,
+    cipher::Cipher,
     lease::Lease,
     pump,
-    wire::{ACCEPTED, Header, Kind},
+    security::{Channel, Security},
+    wire::{ACCEPTED, Header, Kind, REQUIRES_TLS},
 };
 
 /// Connections that have yet to send their header.
@@ -50,16 +50,20 @@ impl Generation {
 }
 
 pub(super) struct Gate {
-    program: String,
+    pub(super) security: Security,
+    pub(super) ciphers: Ciphers,
+    pub(super) plaintext_hosts: PlaintextHosts,
     pub(super) current: watch::Sender<Arc<Generation>>,
     connections: Semaphore,
     redirectors: Semaphore,
 }
 
 impl Gate {
-    pub(super) fn new(program: String, max_connections: usize) -> Self {
+    pub(super) fn new(security: Security, max_connections: usize) -> Self {
         Self {
-            program,
+            security,
+            ciphers: Ciphers::default(),
+            plaintext_hosts: PlaintextHosts::default(),
             current: watch::Sender::default(),
             connections: Semaphore::new(max_connections.min(Semaphore::MAX_PERMITS)),
             redirectors: Semaphore::new(REDIRECTORS_MAX),
@@ -67,7 +71,7 @@ impl Gate {
     }
 
     /// Returns the generation that a redirector named, if its gate is open (INV-FLOW).
-    fn admit(&self, header: &Header) -> Option<Arc<Generation>> {
+    pub(super) fn admit(&self, header: &Header) -> Option<Arc<Generation>> {
         let current = self.current.borrow();
         (current.number == header.generation && current.lease.is_open()).then(|| current.clone())
     }
@@ -79,7 +83,9 @@ impl Gate {
             let gate = Arc::clone(&self);
             let stop = stop.clone();
             tokio::spawn(async move {
-                if let Err(error) = gate.connection(stream, handshake, &stop).await {
+                if let Err(error) =
+                    gate.connection(stream, peer.ip().to_canonical(), handshake, &stop).await
+                {
                     tracing::debug!(%peer, %error, "gate connection ended");
                 }
             });
@@ -88,77 +94,94 @@ impl Gate {
 
     async fn connection(
         &self,
-        mut stream: TcpStream,
+        socket: TcpStream,
+        host: IpAddr,
         handshake: OwnedSemaphorePermit,
         stop: &CancellationToken,
     ) -> io::Result<()> {
-        pump::prepare(&stream)?;
-        let header = Box::pin(timeout(HANDSHAKE_TIMEOUT, Header::read(&mut stream))).await??;
+        pump::prepare(&socket)?;
+        // A renewal during the handshake must count as one after it.
+        let own_chain = self.security.own_chain();
+        let (mut channel, header) =
+            Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(socket, host))).await??;
         drop(handshake);
-        if header.kind == Kind::Status && header.name == self.program {
+        if self.is_subscription(&header) {
             let _permit = self.redirectors.try_acquire().map_err(io::Error::other)?;
-            return Box::pin(stop.run_until_cancelled(self.announce(stream)))
-                .await
-                .unwrap_or(Ok(()));
+            let announce = self.announce(channel, host, header.flow, own_chain);
+            return Box::pin(stop.run_until_cancelled(announce)).await.unwrap_or(Ok(()));
         }
+        drop(own_chain);
         let generation = self.admit(&header).filter(|_| header.kind == Kind::Connect);
         let generation = generation.ok_or(io::ErrorKind::ConnectionRefused)?;
         let _permit = self.connections.try_acquire().map_err(io::Error::other)?;
         let (mut program, reset) = Box::pin(connect(&generation, &header)).await?;
-        stream.write_all(&[ACCEPTED]).await?;
+        channel.send(&[ACCEPTED]).await?;
         tokio::select! {
-            ended = pump::splice(&mut stream, &mut program, Some(&generation.lease)) => ended,
+            ended = pump::splice(&mut program, &mut channel, Some(&generation.lease)) => ended,
             () = generation.closed.cancelled() => Ok(()),
             () = reset.cancelled() => Ok(()),
         }
     }
 
-    async fn announce(&self, mut stream: TcpStream) -> io::Result<()> {
+    /// Authenticates a redirector, and reads its request.
+    async fn handshake(
+        &self,
+        mut socket: TcpStream,
+        host: IpAddr,
+    ) -> io::Result<(Channel, Header)> {
+        let header = Header::read(&mut socket).await?;
+        if header.kind == Kind::StartTls {
+            let mut channel = self.security.accept(socket).await?;
+            let header = Header::read(&mut channel.stream).await?;
+            return Ok((channel, header));
+        }
+        if self.is_subscription(&header) && self.security.has_certificate() {
+            self.plaintext_hosts.heard(host);
+        }
+        Ok((self.security.plaintext(socket)?, header))
+    }
+
+    fn is_subscription(&self, header: &Header) -> bool {
+        header.kind == Kind::Status && header.name == self.security.program
+    }
+
+    /// Serves a subscription. It ends in order when this agent's certificate is no longer `own_chain`, so that the
+    /// redirector reconnects and sees the new one.
+    async fn announce(
+        &self,
+        mut channel: Channel,
+        host: IpAddr,
+        redirector: u64,
+        own_chain: Vec<Certificate>,
+    ) -> io::Result<()> {
+        let cipher = channel.tls().map(|tls| Cipher::derive(tls, redirector)).transpose()?;
+        let cipher = cipher.map(Arc::new);
+        if let Some(cipher) = &cipher {
+            self.ciphers.insert(redirector, cipher);
+        }
         let mut current = self.current.subscribe();
         loop {
             let generation = current.borrow_and_update().clone();
             let is_open = generation.lease.is_open();
-            stream.write_u64(if is_open { generation.number } else { 0 }).await?;
+            let mut status = Vec::new();
+            if cipher.is_some() {
+                status.put_u8(if self.security.requires_tls() { REQUIRES_TLS } else { 0 });
+            } else if self.security.has_certificate() {
+                self.plaintext_hosts.heard(host);
+            }
+            status.put_u64(if is_open { generation.number } else { 0 });
+            // A redirector that stops reading must not keep its keys beyond a revocation.
+            timeout(HANDSHAKE_TIMEOUT, channel.send(&status)).await??;
+            if cipher.is_some() && self.security.own_chain() != own_chain {
+                SockRef::from(channel.socket()).set_linger(None)?;
+                return timeout(HANDSHAKE_TIMEOUT, channel.stream.shutdown()).await?;
+            }
             tokio::select! {
                 () = sleep(Duration::from_millis(RENEW_MS)) => {}
                 () = generation.lease.opened(), if !is_open => {}
                 _ = current.changed() => {}
+                error = channel.trust.lost() => return Err(error),
             }
-        }
-    }
-
-    pub(super) async fn serve_udp(self: Arc<Self>, socket: UdpSocket, max_flows: usize) {
-        let socket = Arc::new(socket);
-        let mut buffer = vec![0; BUFFER_BYTES];
-        let mut flows = Flows::new(max_flows);
-        let mut sweep = interval(Duration::from_secs(1));
-        loop {
-            let (len, redirector) = tokio::select! {
-                received = socket.recv_from(&mut buffer) => match received {
-                    Ok(received) => received,
-                    Err(_) => continue,
-                },
-                _ = sweep.tick() => {
-                    flows.expire(Instant::now());
-                    continue;
-                }
-            };
-            let Some((header, payload)) = Header::decode(&buffer[..len]) else { continue };
-            let generation = self.admit(&header).filter(|_| header.kind == Kind::Datagram);
-            let Some(generation) = generation else { continue };
-            let key = (redirector, header.generation, header.flow);
-            let now = Instant::now();
-            if flows.touch(key, now).is_none_or(|flow: &Flow| flow.reset.is_cancelled()) {
-                match Flow::bind(generation, &header, Arc::clone(&socket), redirector) {
-                    Ok(flow) => flows.insert(key, flow, now),
-                    Err(error) => {
-                        tracing::debug!(%error, "datagram dropped");
-                        continue;
-                    }
-                }
-            }
-            // A direct send, because tokio treats a new socket as unwritable until its first poll.
-            drop(flows.peek(&key).map(|flow| SockRef::from(&*flow.program).send(payload)));
         }
     }
 }
@@ -181,48 +204,4 @@ async fn connect(
         }
     }
     Err(io::Error::other(format!("no backend of port {:?} accepts", header.name)))
-}
-
-/// A UDP flow's socket to the program, and the task that returns its replies.
-struct Flow {
-    program: Arc<UdpSocket>,
-    reset: CancellationToken,
-    _replies: AbortOnDropHandle<Option<()>>,
-}
-
-impl Flow {
-    fn bind(
-        generation: Arc<Generation>,
-        header: &Header,
-        gate: Arc<UdpSocket>,
-        redirector: SocketAddr,
-    ) -> io::Result<Self> {
-        let backends = generation.backends.choose(&header.name, true);
-        let backend = backends.first().ok_or(io::ErrorKind::ConnectionRefused)?;
-        let program = Arc::new(relay::connect_udp(backend.address)?);
-        let reset = backend.traffic();
-        let from = Arc::clone(&program);
-        let header = header.encode();
-        let replies = async move {
-            loop {
-                let reply = || {
-                    relay::with_buffer(|buffer| {
-                        buffer[..header.len()].copy_from_slice(&header);
-                        let body = &mut buffer[header.len()..];
-                        let (len, _) =
-                            rustix::net::recv(&*from, body, rustix::net::RecvFlags::empty())?;
-                        // INV-GATE: the lease is checked after the read.
-                        if generation.lease.is_open() {
-                            drop(gate.try_send_to(&buffer[..header.len() + len], redirector));
-                        }
-                        Ok(())
-                    })
-                };
-                // An error reports an ICMP message about an earlier datagram, and the flow continues.
-                drop(from.async_io(Interest::READABLE, reply).await);
-            }
-        };
-        let replies = tokio::spawn(reset.clone().run_until_cancelled_owned(replies));
-        Ok(Self { program, reset, _replies: AbortOnDropHandle::new(replies) })
-    }
 }

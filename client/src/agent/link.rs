@@ -59,8 +59,10 @@ impl Link {
         request.storage_age_ms = (storage_ms != 0).then(|| now_ms().saturating_sub(storage_ms));
         request.seen_generation = self.view.borrow().generation;
         request.seen_phase = self.view.borrow().phase;
+        request.plaintext_redirectors = self.gate.plaintext_hosts.list();
         let reply = self.cluster.with_short_timeouts().agent_heartbeat(request).await?;
         self.answered_ms.store(now_ms(), Relaxed);
+        self.gate.security.learn(reply.gate_access());
         self.view.send_replace(reply);
         Ok(())
     }

@@ -7,7 +7,8 @@
 //! Each instance creates an [`Agent`] and waits to be promoted. The cluster fences all of the program's volumes
 //! before [`Agent::promoted`] returns, so an earlier instance can no longer write. That instance could still
 //! answer from its caches, so clients connect through a [`Redirector`](crate::redirector::Redirector) and the
-//! agent's gate, which forwards replies only while it holds a lease.
+//! agent's gate, which forwards replies only while it holds a lease. In a cluster with TLS, the gate and the
+//! redirector each need a certificate for the program, and use that of their [`Cluster`].
 //!
 //! [`Workers`] moves traffic between the threads of one instance. The `workers` example uses both.
 //!
@@ -31,15 +32,17 @@
 
 mod active;
 mod backend;
+mod datagrams;
 mod gate;
 mod link;
+mod subscribers;
 #[cfg(test)]
 mod tests;
 mod workers;
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use tidewater_proto::{meta_client::MetaError, rpc};
+use tidewater_proto::{feature_level::SUPPORTED, meta_client::MetaError, rpc, tls::LoadError};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::watch,
@@ -54,7 +57,10 @@ pub use self::{
     workers::{Connection, Datagram, Work, Worker, Workers},
 };
 use self::{gate::Gate, link::Link};
-use crate::{Cluster, Volume, relay};
+use crate::{
+    Cluster, Volume,
+    relay::{self, security::Security},
+};
 
 /// Attempts to find a port that is free for both TCP and UDP.
 const BIND_TRIES: usize = 16;
@@ -119,6 +125,19 @@ pub enum StartError {
         /// The port's name.
         port: String,
     },
+    /// The credentials cannot be loaded.
+    #[error(transparent)]
+    Credentials(#[from] LoadError),
+    /// Gates would refuse the redirector's certificate.
+    #[error(
+        "the certificate of {identity} does not give access to program {program:?}; use the program's certificate"
+    )]
+    WrongCertificate {
+        /// The certificate's subject, as `ROLE:NAME`.
+        identity: String,
+        /// The program's name.
+        program: String,
+    },
     /// The cluster refused, for example because the program is not defined.
     #[error(transparent)]
     Meta(#[from] MetaError),
@@ -144,13 +163,15 @@ impl Agent {
         let failed = |error| StartError::Listen { address: config.listen, error };
         let (listener, socket) = bind(config.listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        let gate = Arc::new(Gate::new(config.program.clone(), config.max_connections));
+        let security = Security::new(config.program.clone(), cluster.credentials()?);
+        let gate = Arc::new(Gate::new(security, config.max_connections));
         let report = rpc::AgentHeartbeatRequest {
             program: config.program,
             instance: config.instance,
             run: rand::random(),
             topology: Some(config.topology),
             address: address.to_string(),
+            supported_level: SUPPORTED,
             ..Default::default()
         };
         let link = Arc::new(Link {
@@ -169,11 +190,12 @@ impl Agent {
             tracing::warn!(%error, "waiting for the metadata cluster");
             sleep(link::RENEW).await;
         }
+        // The gate serves only from here on, when the leader has told it whom to admit.
         let mut tasks = JoinSet::new();
         let stop = CancellationToken::new();
         let (slot, probed) = watch::channel(None);
         tasks.spawn(Arc::clone(&gate).serve_tcp(listener, stop.clone()));
-        tasks.spawn(gate.serve_udp(socket, config.max_flows));
+        tasks.spawn(datagrams::serve(gate, socket, config.max_flows));
         tasks.spawn(Arc::clone(&link).send_heartbeats());
         tasks.spawn(Arc::clone(&link).probe_storage(slot));
         let agent = Self { link, address, probed, tasks, _stop: stop.drop_guard() };

@@ -29,9 +29,9 @@ impl Path {
         let any = ([127, 0, 0, 1], 0).into();
         let (listener, socket) = bind(any).await.expect("binds");
         let address = listener.local_addr().expect("bound");
-        let gate = Arc::new(Gate::new("p".to_owned(), 8));
+        let gate = Arc::new(Gate::new(Security::new("p".to_owned(), None), 8));
         tokio::spawn(Arc::clone(&gate).serve_tcp(listener, CancellationToken::new()));
-        tokio::spawn(Arc::clone(&gate).serve_udp(socket, 8));
+        tokio::spawn(datagrams::serve(Arc::clone(&gate), socket, 8));
         let ports = vec![("port".to_owned(), any)];
         let config = RedirectorConfig {
             tcp: ports.clone(),
@@ -40,7 +40,8 @@ impl Path {
             ..RedirectorConfig::new("p")
         };
         let (route, routes) = watch::channel(None);
-        let redirector = Redirector::listen(&config, &routes).await.expect("listens");
+        let security = Arc::new(Security::new("p".to_owned(), None));
+        let redirector = Redirector::listen(&config, &security, &routes).await.expect("listens");
         let (program, datagrams) = bind(any).await.expect("binds");
         Self { gate, address, route, redirector, program, datagrams }
     }
@@ -54,7 +55,11 @@ impl Path {
         generation.lease.renew(sent_ms);
         generation.lease.open();
         self.gate.current.send_replace(Arc::clone(&generation));
-        self.route.send_replace(Some(Route { generation: number, gate: self.address }));
+        self.route.send_replace(Some(Route {
+            generation: number,
+            gate: self.address,
+            cipher: None,
+        }));
         generation
     }
 

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use tidewater_proto::meta_client::CallTimeouts;
+use tidewater_proto::{
+    meta_client::CallTimeouts,
+    tls::{self, Credentials, LoadError},
+};
 
 super::service_calls! {
     failovers_client::FailoversClient:
@@ -17,6 +20,11 @@ super::service_calls! {
 }
 
 impl super::Cluster {
+    /// The credentials with which this handle connects, or `None` in plaintext.
+    pub(crate) fn credentials(&self) -> Result<Option<Credentials>, LoadError> {
+        self.tls.scope(tls::current)
+    }
+
     /// Returns a handle for periodic calls, which moves on quickly from a meta node that hangs.
     pub(crate) fn with_short_timeouts(&self) -> Self {
         let timeouts =

@@ -8,11 +8,14 @@
 //! - A UDP flow moves to the new generation with its next datagram. Datagrams are dropped while no gate is open.
 
 mod routes;
+mod state_file;
+mod subscription;
 mod tcp;
 mod udp;
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use tidewater_proto::tls::Credentials;
 use tokio::{
     net::UdpSocket,
     sync::{Semaphore, watch},
@@ -21,7 +24,10 @@ use tokio::{
 
 pub(crate) use self::routes::Route;
 pub use crate::agent::StartError;
-use crate::{Cluster, relay};
+use crate::{
+    Cluster,
+    relay::{self, security::Security},
+};
 
 /// Settings of a [`Redirector`].
 #[derive(Clone, Debug)]
@@ -71,11 +77,21 @@ impl Redirector {
     ///
     /// # Errors
     ///
-    /// Fails if an address cannot be bound, or the cluster does not know the program or one of the ports.
+    /// Fails if an address cannot be bound, the certificate is not for the program, or the cluster does not know the
+    /// program or one of the ports.
     pub async fn bind(cluster: &Cluster, config: RedirectorConfig) -> Result<Self, StartError> {
         let cluster = cluster.with_short_timeouts();
+        let credentials = cluster.credentials()?;
+        if let Some(identity) = credentials.as_ref().map(Credentials::identity)
+            && !identity.may_act_as(&config.program)
+        {
+            let (identity, program) = (identity.to_string(), config.program);
+            return Err(StartError::WrongCertificate { identity, program });
+        }
+        let security = Arc::new(Security::new(config.program.clone(), credentials));
         match routes::look_up(&cluster, &config.program).await {
             Ok(program) => {
+                security.learn(program.gate_access());
                 let spec = program.spec.unwrap_or_default();
                 let ports =
                     [("TCP", &config.tcp, spec.tcp_ports), ("UDP", &config.udp, spec.udp_ports)];
@@ -89,13 +105,14 @@ impl Redirector {
             Err(error) => return Err(error.into()),
         }
         let (route, routes) = watch::channel(None);
-        let mut redirector = Self::listen(&config, &routes).await?;
-        redirector.tasks.spawn(routes::follow(cluster, config, route));
+        let mut redirector = Self::listen(&config, &security, &routes).await?;
+        redirector.tasks.spawn(routes::follow(cluster, config, security, route));
         Ok(redirector)
     }
 
     pub(crate) async fn listen(
         config: &RedirectorConfig,
+        security: &Arc<Security>,
         routes: &watch::Receiver<Option<Route>>,
     ) -> Result<Self, StartError> {
         let mut this = Self { tcp: Vec::new(), udp: Vec::new(), tasks: JoinSet::new() };
@@ -104,7 +121,9 @@ impl Redirector {
             let failed = |error| StartError::Listen { address, error };
             let listener = relay::listen(address).map_err(failed)?;
             this.tcp.push(listener.local_addr().map_err(failed)?);
-            let port = tcp::Port { name: port, routes: routes.clone(), wait: config.wait };
+            let security = Arc::clone(security);
+            let port =
+                tcp::Port { name: port, security, routes: routes.clone(), wait: config.wait };
             this.tasks.spawn(Arc::new(port).serve(listener, Arc::clone(&permits)));
         }
         for (port, address) in config.udp.clone() {
@@ -116,7 +135,15 @@ impl Redirector {
             let socket = UdpSocket::bind(address).await.map_err(failed)?;
             let local = socket.local_addr().map_err(failed)?;
             this.udp.push(local);
-            this.tasks.spawn(udp::serve(port, socket, local, routes.clone(), config.max_flows));
+            let security = Arc::clone(security);
+            this.tasks.spawn(udp::serve(
+                port,
+                socket,
+                local,
+                security,
+                routes.clone(),
+                config.max_flows,
+            ));
         }
         Ok(this)
     }

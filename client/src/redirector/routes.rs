@@ -2,39 +2,42 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
     net::SocketAddr,
-    path::Path,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
-use tidewater_proto::{gate_lease::LEASE_MS, meta_client::MetaError, rpc};
+use tidewater_proto::{meta_client::MetaError, rpc};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     sync::{mpsc, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::RedirectorConfig;
+use super::{RedirectorConfig, state_file::Saved, subscription::subscribe};
 use crate::{
     Cluster,
-    relay::wire::{Header, Kind},
+    relay::{cipher::Cipher, security::Security},
 };
 
 const LOOK_UP_EVERY: Duration = Duration::from_millis(500);
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
-/// A gate that is silent for this long counts as shut.
-const SILENCE: Duration = Duration::from_millis(LEASE_MS);
 /// An address is kept this long after the leader last listed it, because a new leader knows no standbys at first.
 const FORGET_AFTER: Duration = Duration::from_mins(1);
 
 /// An open gate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug)]
 pub(crate) struct Route {
     pub(crate) generation: u64,
     pub(crate) gate: SocketAddr,
+    /// The keys for datagrams, which end with the subscription. `None` if the gate does not speak TLS.
+    pub(crate) cipher: Option<Weak<Cipher>>,
+}
+
+impl Route {
+    /// Connections last for as long as this stays the same.
+    pub(super) fn target(&self) -> (u64, SocketAddr) {
+        (self.generation, self.gate)
+    }
 }
 
 pub(super) async fn look_up(
@@ -50,10 +53,14 @@ pub(super) async fn look_up(
 pub(super) async fn follow(
     cluster: Cluster,
     config: RedirectorConfig,
+    security: Arc<Security>,
     route: watch::Sender<Option<Route>>,
 ) {
-    let saved = config.state_file.as_deref().map(load).unwrap_or_default();
-    let (found, mut addresses) = watch::channel(saved);
+    let saved = config.state_file.as_deref().map(Saved::load).unwrap_or_default();
+    if saved.requires_tls {
+        security.learn(rpc::GateAccess::Certified);
+    }
+    let (found, mut addresses) = watch::channel(saved.gates.clone());
     addresses.mark_changed();
     let choose = async {
         let (announce, mut announced) = mpsc::channel::<Route>(64);
@@ -65,43 +72,50 @@ pub(super) async fn follow(
                     let addresses = addresses.borrow_and_update().clone();
                     gates.retain(|gate, _| addresses.contains(gate));
                     for gate in addresses {
-                        let task = subscribe(config.program.clone(), gate, announce.clone());
-                        gates.entry(gate).or_insert_with(|| (0, AbortOnDropHandle::new(tokio::spawn(task))));
+                        let task = subscribe(Arc::clone(&security), gate, announce.clone());
+                        gates.entry(gate).or_insert_with(|| (None, AbortOnDropHandle::new(tokio::spawn(task))));
                     }
                 }
                 Some(news) = announced.recv() => {
-                    gates.entry(news.gate).and_modify(|(generation, _)| *generation = news.generation);
+                    gates.entry(news.gate).and_modify(|(latest, _)| *latest = Some(news));
                 }
             }
-            let all = gates.iter().map(|(&gate, &(generation, _))| Route { generation, gate });
-            let open = all.filter(|route| route.generation > 0).max();
-            match open {
-                Some(open) if *route.borrow() != Some(open) || !was_open => {
-                    tracing::info!(open.generation, gate = %open.gate, "following an open gate");
-                    route.send_replace(Some(open));
-                }
-                None if was_open => {
-                    tracing::warn!("no open gate is reachable; new connections wait");
-                }
-                _ => {}
+            let all = gates.values().filter_map(|(latest, _)| latest.as_ref());
+            let open = all.filter(|route| route.generation > 0).max_by_key(|route| route.target());
+            if let Some(open) = open {
+                // New keys take effect without waking the connections.
+                route.send_if_modified(|current| {
+                    let previous = current.replace(open.clone());
+                    let is_new = !was_open || previous.is_none_or(|old| old.target() != open.target());
+                    if is_new {
+                        tracing::info!(open.generation, gate = %open.gate, "following an open gate");
+                    }
+                    is_new
+                });
+            } else if was_open {
+                tracing::warn!("no open gate is reachable; new connections wait");
             }
             was_open = open.is_some();
         }
     };
-    tokio::join!(discover(&cluster, &config, found), choose);
+    tokio::join!(discover(&cluster, &config, &security, saved, found), choose);
 }
 
 async fn discover(
     cluster: &Cluster,
     config: &RedirectorConfig,
+    security: &Security,
+    mut saved: Saved,
     found: watch::Sender<BTreeSet<SocketAddr>>,
 ) {
     let mut listed: BTreeMap<_, _> =
-        found.borrow().iter().map(|&gate| (gate, Instant::now())).collect();
+        saved.gates.iter().map(|&gate| (gate, Instant::now())).collect();
     let mut answering_since = Instant::now();
+    let mut is_saving_failing = false;
     loop {
         let now = Instant::now();
         if let Ok(program) = look_up(cluster, &config.program).await {
+            security.learn(program.gate_access());
             let agents = program.agents.iter().filter_map(|agent| agent.address.parse().ok());
             listed.extend(agents.map(|gate: SocketAddr| (gate, now)));
             listed.retain(|_, at| now.duration_since(answering_since.max(*at)) < FORGET_AFTER);
@@ -111,52 +125,19 @@ async fn discover(
         let gates: BTreeSet<_> = listed.keys().copied().collect();
         if *found.borrow() != gates {
             found.send_replace(gates.clone());
-            if let Some(path) = &config.state_file
-                && let Err(error) = save(path, &gates).await
-            {
-                tracing::warn!(path = %path.display(), %error, "cannot save the agents' addresses");
+        }
+        let current = Saved { requires_tls: saved.requires_tls || security.requires_tls(), gates };
+        if let Some(path) = config.state_file.as_ref().filter(|_| current != saved) {
+            let result = current.save(path).await;
+            match &result {
+                Ok(()) => saved = current,
+                Err(_) if is_saving_failing => {}
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "cannot save the agents' addresses");
+                }
             }
+            is_saving_failing = result.is_err();
         }
         sleep(LOOK_UP_EVERY).await;
     }
-}
-
-/// Reports the generation that a gate announces, and 0 whenever the gate is unreachable.
-async fn subscribe(program: String, gate: SocketAddr, announce: mpsc::Sender<Route>) {
-    let header = Header {
-        kind: Kind::Status,
-        generation: 0,
-        flow: 0,
-        client: gate,
-        contacted: gate,
-        name: program,
-    };
-    loop {
-        let listen = async {
-            let mut stream = timeout(SILENCE, TcpStream::connect(gate)).await??;
-            stream.write_all(&header.encode()).await?;
-            loop {
-                let generation = timeout(SILENCE, stream.read_u64()).await??;
-                announce.send(Route { generation, gate }).await.map_err(io::Error::other)?;
-            }
-        };
-        let Err::<std::convert::Infallible, io::Error>(error) = listen.await;
-        tracing::debug!(%gate, %error, "gate is unreachable");
-        let _ = announce.send(Route { generation: 0, gate }).await;
-        sleep(RECONNECT_PAUSE).await;
-    }
-}
-
-/// Reads one address per line. The file is only a hint, so a missing or damaged one is not an error.
-fn load(path: &Path) -> BTreeSet<SocketAddr> {
-    fs::read_to_string(path).unwrap_or_default().lines().filter_map(|l| l.parse().ok()).collect()
-}
-
-async fn save(path: &Path, gates: &BTreeSet<SocketAddr>) -> io::Result<()> {
-    let lines: Vec<_> = gates.iter().map(|gate| format!("{gate}\n")).collect();
-    let staged = path.with_added_extension("new");
-    let mut file = tokio::fs::File::create(&staged).await?;
-    file.write_all(lines.concat().as_bytes()).await?;
-    file.sync_all().await?;
-    tokio::fs::rename(staged, path).await
 }

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tidewater_proto::numeric::Backoff;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::AsyncReadExt as _,
     net::{TcpListener, TcpStream},
     sync::{Semaphore, watch},
     task::JoinSet,
@@ -14,6 +14,7 @@ use tokio::{
 use super::Route;
 use crate::relay::{
     self, pump,
+    security::{Channel, Security},
     wire::{ACCEPTED, Header, Kind},
 };
 
@@ -22,6 +23,7 @@ const RETRY: Backoff<Duration> =
 
 pub(super) struct Port {
     pub(super) name: String,
+    pub(super) security: Arc<Security>,
     pub(super) routes: watch::Receiver<Option<Route>>,
     pub(super) wait: Duration,
 }
@@ -58,30 +60,33 @@ impl Port {
         let (mut gate, route) = Box::pin(timeout(self.wait, connect)).await?;
         tokio::select! {
             ended = pump::splice(&mut client, &mut gate, None) => ended,
-            () = self.replaced(route) => Err(io::Error::other("the program has moved")),
+            () = self.replaced(&route) => Err(io::Error::other("the program has moved")),
         }
     }
 
-    async fn replaced(&self, route: Route) {
-        drop(self.routes.clone().wait_for(|current| *current != Some(route)).await);
+    async fn replaced(&self, route: &Route) {
+        let is_other =
+            |current: &Option<Route>| current.as_ref().map(Route::target) != Some(route.target());
+        drop(self.routes.clone().wait_for(is_other).await);
     }
 
     /// Retries until a gate accepts. The client's bytes are not read before that, so none is sent twice.
-    async fn connect(&self, client: SocketAddr, contacted: SocketAddr) -> (TcpStream, Route) {
+    async fn connect(&self, client: SocketAddr, contacted: SocketAddr) -> (Channel, Route) {
         let mut routes = self.routes.clone();
         let mut pause = RETRY.nth(0);
         loop {
-            let current = *routes.borrow_and_update();
-            if let Some(route @ Route { generation, gate }) = current {
+            let current = routes.borrow_and_update().clone();
+            if let Some(route) = current {
+                let (generation, gate) = route.target();
                 let name = self.name.clone();
                 let header =
                     Header { kind: Kind::Connect, generation, flow: 0, client, contacted, name };
                 tokio::select! {
-                    accepted = handshake(gate, &header) => match accepted {
-                        Ok(stream) => return (stream, route),
+                    accepted = self.handshake(&route, &header) => match accepted {
+                        Ok(channel) => return (channel, route.clone()),
                         Err(error) => tracing::trace!(%gate, %error, "gate refused a connection"),
                     },
-                    () = self.replaced(route) => continue,
+                    () = self.replaced(&route) => continue,
                 }
             }
             tokio::select! {
@@ -90,15 +95,19 @@ impl Port {
             }
         }
     }
-}
 
-async fn handshake(gate: SocketAddr, header: &Header) -> io::Result<TcpStream> {
-    let mut stream = TcpStream::connect(gate).await?;
-    pump::prepare(&stream)?;
-    stream.write_all(&header.encode()).await?;
-    if stream.read_u8().await? == ACCEPTED {
-        Ok(stream)
-    } else {
-        Err(io::ErrorKind::InvalidData.into())
+    async fn handshake(&self, route: &Route, header: &Header) -> io::Result<Channel> {
+        let socket = TcpStream::connect(route.gate).await?;
+        pump::prepare(&socket)?;
+        let mut channel = match route.cipher {
+            Some(_) => self.security.connect(socket).await?,
+            None => self.security.plaintext(socket)?,
+        };
+        channel.send(&header.encode()).await?;
+        if channel.stream.read_u8().await? == ACCEPTED {
+            Ok(channel)
+        } else {
+            Err(io::ErrorKind::InvalidData.into())
+        }
     }
 }

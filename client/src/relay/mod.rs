@@ -1,8 +1,10 @@
-//! The parts that redirectors and gates share: their protocol, the byte pump, its lease and the flow table.
+//! The parts that redirectors and gates share: their protocol and its security, the byte pump, its lease and the flow table.
 
+pub(crate) mod cipher;
 pub(crate) mod flows;
 pub(crate) mod lease;
 pub(crate) mod pump;
+pub(crate) mod security;
 pub(crate) mod wire;
 
 use std::{cell::RefCell, io, net::SocketAddr, time::Duration};

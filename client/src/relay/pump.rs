@@ -1,4 +1,4 @@
-//! Copies bytes between two TCP connections.
+//! Copies bytes between a TCP connection and a channel.
 
 use std::{
     future::poll_fn,
@@ -10,14 +10,11 @@ use std::{
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf},
-    net::{
-        TcpStream,
-        tcp::{ReadHalf, WriteHalf},
-    },
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf},
+    net::TcpStream,
 };
 
-use super::{lease::Lease, with_buffer};
+use super::{lease::Lease, security::Channel, with_buffer};
 
 /// Keepalives detect a vanished peer. An idle timeout would break connection pools instead.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -35,22 +32,28 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Copies in both directions until both have ended, preserving half-close. With a lease, bytes and the end of
-/// a stream are held while the gate is shut.
+/// a stream are held while the gate is shut. Fails when the channel loses its trust.
 pub(crate) async fn splice(
-    a: &mut TcpStream,
-    b: &mut TcpStream,
+    socket: &mut TcpStream,
+    channel: &mut Channel,
     lease: Option<&Lease>,
 ) -> io::Result<()> {
-    let (from_a, to_a) = a.split();
-    let (from_b, to_b) = b.split();
-    tokio::try_join!(copy(from_a, to_b, lease), copy(from_b, to_a, lease))?;
-    SockRef::from(&*a).set_linger(None)?;
-    SockRef::from(&*b).set_linger(None)
+    let (from_socket, to_socket) = socket.split();
+    let (from_channel, to_channel) = tokio::io::split(&mut channel.stream);
+    let copies = async {
+        tokio::try_join!(copy(from_socket, to_channel, lease), copy(from_channel, to_socket, lease))
+    };
+    tokio::select! {
+        copied = copies => copied?,
+        error = channel.trust.lost() => return Err(error),
+    };
+    SockRef::from(&*socket).set_linger(None)?;
+    SockRef::from(channel.socket()).set_linger(None)
 }
 
 async fn copy(
-    mut from: ReadHalf<'_>,
-    mut to: WriteHalf<'_>,
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
     lease: Option<&Lease>,
 ) -> io::Result<()> {
     loop {
@@ -64,24 +67,21 @@ async fn copy(
                 }
                 // INV-GATE: the lease is checked after the read, so it covers the time the bytes were produced.
                 let is_open = lease.is_none_or(Lease::is_open);
-                let sent = match is_open.then(|| to.try_write(bytes)) {
-                    Some(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => 0,
-                    Some(sent) => sent?,
-                    None => 0,
+                let sent = match is_open.then(|| Pin::new(&mut to).poll_write(context, bytes)) {
+                    Some(Poll::Ready(sent)) => sent?,
+                    Some(Poll::Pending) | None => 0,
                 };
                 Poll::Ready(Ok(Some(bytes[sent..].to_vec())))
             })
         })
         .await?;
-        if unsent.as_ref().is_some_and(Vec::is_empty) {
-            continue;
-        }
-        if let Some(lease) = lease {
+        if let Some(lease) = lease
+            && !unsent.as_ref().is_some_and(Vec::is_empty)
+        {
             lease.opened().await;
         }
-        match unsent {
-            Some(bytes) => to.write_all(&bytes).await?,
-            None => return to.shutdown().await,
-        }
+        let Some(unsent) = unsent else { return to.shutdown().await };
+        to.write_all(&unsent).await?;
+        to.flush().await?;
     }
 }

@@ -6,13 +6,15 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use tokio::{io::AsyncReadExt as _, net::TcpStream};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 const MAGIC: [u8; 4] = *b"TWG1";
 /// Length of a header without its name. The last of these bytes is the name's length.
 const FIXED_BYTES: usize = 58;
 /// The gate's reply to [`Kind::Connect`] once it has connected to the program.
 pub(crate) const ACCEPTED: u8 = 1;
+/// A flag in the byte that precedes each generation of a [`Kind::Status`] over TLS: the gate refuses plaintext.
+pub(crate) const REQUIRES_TLS: u8 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -20,6 +22,9 @@ pub(crate) enum Kind {
     Status = 1,
     Connect = 2,
     Datagram = 3,
+    /// A TLS handshake follows, and then another header. A gate of release 0.4.0 refuses this kind at once, whereas
+    /// it could wait for more bytes after a bare handshake.
+    StartTls = 4,
 }
 
 /// Precedes every connection and every datagram.
@@ -27,6 +32,7 @@ pub(crate) enum Kind {
 pub(crate) struct Header {
     pub(crate) kind: Kind,
     pub(crate) generation: u64,
+    /// The flow's id, or the redirector's for [`Kind::Status`].
     pub(crate) flow: u64,
     pub(crate) client: SocketAddr,
     /// The address that the client contacted.
@@ -48,6 +54,12 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 impl Header {
+    /// A header whose other fields are zero or empty.
+    pub(crate) fn bare(kind: Kind) -> Self {
+        let none = (Ipv6Addr::UNSPECIFIED, 0).into();
+        Self { kind, generation: 0, flow: 0, client: none, contacted: none, name: String::new() }
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.put_u8(self.kind as u8);
@@ -67,7 +79,7 @@ impl Header {
         let (fixed, rest) = bytes.split_at_checked(FIXED_BYTES)?;
         let mut fixed = fixed.strip_prefix(&MAGIC)?;
         let kind = fixed.get_u8();
-        let kinds = [Kind::Status, Kind::Connect, Kind::Datagram];
+        let kinds = [Kind::Status, Kind::Connect, Kind::Datagram, Kind::StartTls];
         let kind = kinds.into_iter().find(|known| *known as u8 == kind)?;
         let generation = fixed.get_u64();
         let flow = fixed.get_u64();
@@ -80,7 +92,7 @@ impl Header {
     }
 
     /// Reads a header and nothing after it.
-    pub(crate) async fn read(stream: &mut TcpStream) -> io::Result<Self> {
+    pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let mut bytes = vec![0; FIXED_BYTES];
         stream.read_exact(&mut bytes).await?;
         bytes.resize(FIXED_BYTES + usize::from(bytes[FIXED_BYTES - 1]), 0);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tidewater_proto::{
-    gate_lease::RENEW_MS,
+    gate_lease::{RENEW_MS, REPORTED_REDIRECTORS_MAX},
     ids::RunId,
     rpc::{self, ProgramAction, ProgramPhase, failovers_server},
 };
 
-use super::{unary_service, wire};
+use super::{gates, unary_service, wire};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::failover::Failover,
@@ -164,6 +164,7 @@ async fn agent_heartbeat(
         generation: row.generation,
         attach_requests: attached.filter(|_| is_holder).map(|a| a.request.clone()).collect(),
         must_wait: !row.predecessors_closed,
+        gate_access: gates::access(&view.state).into(),
     })
 }
 
@@ -181,6 +182,7 @@ fn report(request: rpc::AgentHeartbeatRequest) -> Reply<Report> {
     }
     let mut failure = request.failure.replace(char::is_control, " ");
     failure.truncate(failure.floor_char_boundary(TEXT_BYTES_MAX));
+    let redirectors = request.plaintext_redirectors.iter().take(REPORTED_REDIRECTORS_MAX);
     Ok(Report {
         agent: Agent { instance: request.instance, run: RunId(request.run), topology, address },
         standby: request.standby,
@@ -188,6 +190,8 @@ fn report(request: rpc::AgentHeartbeatRequest) -> Reply<Report> {
         progress,
         failure,
         storage_age_ms: request.storage_age_ms,
+        supported_level: request.supported_level,
+        plaintext_redirectors: redirectors.filter_map(|host| host.parse().ok()).collect(),
     })
 }
 
@@ -259,5 +263,6 @@ fn describe(
         reason: row.reason.clone(),
         waiting,
         agents,
+        gate_access: gates::access(state).into(),
     })
 }

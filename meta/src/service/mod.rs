@@ -10,6 +10,7 @@ mod enrolment;
 mod erasure;
 mod failover;
 mod force;
+mod gates;
 pub(crate) mod handles;
 mod handover;
 mod health;

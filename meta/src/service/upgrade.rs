@@ -10,10 +10,10 @@ use tidewater_proto::{
     rpc::{self, upgrades_server},
 };
 
-use super::unary_service;
+use super::{gates, unary_service};
 use crate::{
     consensus::{Consensus, Reply},
-    leader::jobs::await_heartbeats,
+    leader::{failover::Failover, jobs::await_heartbeats},
     reports::Fleet,
     state::{command::Command, outcome::Rejected},
 };
@@ -22,8 +22,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 unary_service! {
     upgrades_server::Upgrades, upgrades_server::UpgradesServer<Service>;
-    get_upgrade_status(consensus, fleet; Empty) -> UpgradeStatus;
-    finalize_upgrade(consensus, fleet; Empty) -> UpgradeStatus;
+    get_upgrade_status(consensus, fleet, failover; Empty) -> UpgradeStatus;
+    finalize_upgrade(consensus, fleet, failover; Empty) -> UpgradeStatus;
 }
 
 /// The highest level that the meta node at `address` supports, or `None` if it does not answer.
@@ -38,9 +38,10 @@ pub(super) async fn level_of(address: &str) -> Option<u32> {
 async fn get_upgrade_status(
     consensus: &Consensus,
     fleet: &Fleet,
+    failover: &Failover,
     _: rpc::Empty,
 ) -> Reply<rpc::UpgradeStatus> {
-    consensus.linearized().await?;
+    let term = consensus.linearized().await?;
     let membership = consensus.members();
     let mut queries = Vec::new();
     for (&id, member) in membership.membership().nodes() {
@@ -53,6 +54,7 @@ async fn get_upgrade_status(
     let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(consensus, fleet));
     let view = consensus.view();
     let now = consensus.now();
+    let outdated_relays = gates::outdated(&view.state, failover, term, now);
     let detector = fleet.detector();
     for (&id, row) in view.state.servers.iter() {
         // An earlier run may have used another binary.
@@ -62,16 +64,17 @@ async fn get_upgrade_status(
         processes.push(rpc::ProcessLevel { name: id.to_string(), supported_level });
     }
     let level = view.state.feature_level();
-    Ok(rpc::UpgradeStatus { level, supported_level: SUPPORTED, processes })
+    Ok(rpc::UpgradeStatus { level, supported_level: SUPPORTED, processes, outdated_relays })
 }
 
 async fn finalize_upgrade(
     consensus: &Consensus,
     fleet: &Fleet,
+    failover: &Failover,
     request: rpc::Empty,
 ) -> Reply<rpc::UpgradeStatus> {
     let _level = fleet.level_change.write().await;
-    let status = get_upgrade_status(consensus, fleet, request).await?;
+    let status = get_upgrade_status(consensus, fleet, failover, request).await?;
     if status.level >= SUPPORTED {
         return Ok(status);
     }

@@ -7,6 +7,7 @@ mod calls;
 mod certificates;
 mod forwarding;
 mod frames;
+mod gates;
 mod grants;
 mod host_tokens;
 mod join;

@@ -9,7 +9,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use tidewater_proto::{gate_lease::LEASE_MS, ids::RunId, rpc::AgentProgress, units::counted};
 
@@ -39,6 +39,8 @@ pub(crate) struct Report {
     pub(crate) progress: AgentProgress,
     pub(crate) failure: String,
     pub(crate) storage_age_ms: Option<u64>,
+    pub(crate) supported_level: u32,
+    pub(crate) plaintext_redirectors: Vec<IpAddr>,
 }
 
 impl Report {
@@ -56,7 +58,7 @@ pub(crate) struct Heard {
 }
 
 impl Heard {
-    fn is_fresh(&self, row: &Supervised, now: Millis) -> bool {
+    pub(crate) fn is_fresh(&self, row: &Supervised, now: Millis) -> bool {
         now.saturating_sub(self.at) <= row.policy.dead_after_ms / 2
     }
 

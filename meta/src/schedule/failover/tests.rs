@@ -36,6 +36,8 @@ pub(super) fn standby(host: u64, run: u64) -> Report {
         progress: AgentProgress::Starting,
         failure: String::new(),
         storage_age_ms: Some(0),
+        supported_level: tidewater_proto::feature_level::SUPPORTED,
+        plaintext_redirectors: Vec::new(),
     }
 }
 

@@ -7,6 +7,7 @@
 mod cache;
 mod certificate;
 mod credentials;
+mod gate;
 pub mod grpc;
 mod identity;
 #[doc(hidden)]

@@ -1,0 +1,36 @@
+//! The file from which a redirector starts while the meta nodes are down.
+
+use std::{collections::BTreeSet, fs, io, net::SocketAddr, path::Path};
+
+use tokio::io::AsyncWriteExt as _;
+
+const REQUIRES_TLS: &str = "requires-tls";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Saved {
+    pub(super) requires_tls: bool,
+    pub(super) gates: BTreeSet<SocketAddr>,
+}
+
+impl Saved {
+    /// A missing or damaged file is not an error, because the leader provides the same information.
+    pub(super) fn load(path: &Path) -> Self {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        let (gates, others): (Vec<_>, Vec<_>) =
+            text.lines().map(str::parse::<SocketAddr>).partition(Result::is_ok);
+        // Any other line counts as the marker, so that damage cannot permit plaintext.
+        Self { requires_tls: !others.is_empty(), gates: gates.into_iter().flatten().collect() }
+    }
+
+    pub(super) async fn save(&self, path: &Path) -> io::Result<()> {
+        let marker = self.requires_tls.then(|| format!("{REQUIRES_TLS}\n"));
+        let gates = self.gates.iter().map(|gate| format!("{gate}\n"));
+        let text: String = marker.into_iter().chain(gates).collect();
+        let staged = path.with_added_extension("new");
+        let mut file = tokio::fs::File::create(&staged).await?;
+        file.write_all(text.as_bytes()).await?;
+        file.flush().await?;
+        file.sync_all().await?;
+        tokio::fs::rename(staged, path).await
+    }
+}
