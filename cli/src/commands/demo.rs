@@ -58,7 +58,7 @@ Next, start a cluster that keeps its data:
 
 When it is ready, store data in a new volume from another terminal, and read it back:
 
-    echo 'Hello, Tidewater' | {tidewater} volume import - hello --size 16MiB
+    echo 'Hello, Tidewater' | {tidewater} volume import - hello --expect-size 17B --size 16MiB
     {tidewater} volume export hello - | tr -d '\0'
     {tidewater} volume list"
     ))

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::FileExt as _};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec};
+use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, isolate_mounts};
 
 use crate::{
     golden,
@@ -88,10 +88,10 @@ fn images_of_every_format_survive_a_round_trip_and_stay_thin() {
     for (name, file) in [
         ("r", "disk.raw"),
         ("v", "disk.vmdk"),
-        ("q", "'-a:b,c d.img'"),
-        ("p", "- < <(cat disk.raw)"),
+        ("q", "-- '-a:b,c d.img'"),
+        ("p", "--expect-size 20971521B - < <(cat disk.raw)"),
     ] {
-        let imported = site.json(&format!("volume import -- {file} {name}"));
+        let imported = site.json(&format!("volume import {file} {name}"));
         assert_eq!(imported["sizeBytes"], 20 * MIB + 4096, "{file}");
         assert_eq!(site.json(&format!("volume du {name}"))["dataBytes"], 4 * MIB, "{file}");
         site.assert_holds_disk(name);
@@ -131,8 +131,14 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         ("disk.lzma", "lzma"),
         ("disk.hds", "Parallels"),
         ("short.raw", "needs 8388608"),
-        ("<(cat short.raw)", "needs 8388608"),
-        ("<(cat short.raw) --size 1GiB", "needs 8388608"),
+        ("short.raw --format raw", "needs 8388608"),
+        ("<(cat short.raw) --unknown-size", "needs 8388608"),
+        ("<(cat short.raw) --unknown-size --size 1GiB --format raw", "needs 8388608"),
+        ("<(cat short.raw) --expect-size 7MiB", "needs 8388608"),
+        ("<(gzip <short.raw)", "needs 8388608"),
+        ("<(cat disk.raw)", "--expect-size"),
+        ("- --size 1GiB --format raw < <(cat disk.raw)", "--expect-size"),
+        ("<(cat disk.raw) --allow-truncated", "--expect-size"),
         ("<(head -c -1 ext4.raw) --format raw --expect-size 8MiB", "has 8388607 bytes"),
         ("<(cat short.raw) --format raw --size 8MiB --expect-size 8MiB", "has 7340032 bytes"),
         ("<(cat ext4.raw) --expect-size 7MiB", "has 8388608 bytes"),
@@ -141,15 +147,15 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         ("<(cat disk.qcow2)", "looks like qcow2"),
         ("<(true)", "empty"),
         ("disk.qcow2 --size 1MiB", "larger"),
-        ("<(cat disk.raw) --size 1MiB", "larger"),
+        ("<(cat disk.raw) --unknown-size --size 1MiB", "larger"),
     ];
     for (file, reason) in referring.map(|file| (file, "--follow-backing")).into_iter().chain(others)
     {
         site.assert_refused(&format!("volume import {file} v"), 2, reason);
     }
     site.shell.run(NO_VOLUMES);
-    site.json("volume import <(cat ext4.raw) complete");
-    site.json("volume import short.raw short --format raw");
+    site.json("volume import <(cat ext4.raw) complete --unknown-size");
+    site.json("volume import short.raw short --allow-truncated");
     assert!(!site.json("event list").to_string().to_lowercase().contains("resized"));
     for file in referring {
         site.json(&format!("volume import {file} {file} --follow-backing"));
@@ -180,15 +186,82 @@ fn downloaded_and_exported_images_are_unpacked_and_converted() {
 }
 
 #[test]
-fn format_raw_keeps_compressed_bytes_and_warns_about_the_suffix() {
+fn format_raw_refuses_a_compressed_file_and_keeps_the_bytes_of_any_other() {
     let Some(site) = Site::start() else { return };
-    site.shell
-        .run("echo data | gzip >a.raw.gz; tidewater volume import a.raw.gz a --format raw 2>out");
-    assert!(site.output().contains("omit --format"), "{}", site.output());
+    site.shell.run("echo data | gzip >a.raw.gz");
+    site.assert_refused("volume import a.raw.gz a --format raw", 2, "omit --format");
+    site.json("volume import - a --format raw <a.raw.gz");
     site.shell
         .run("tidewater volume export a - >copy; cmp -n $(stat -c %s a.raw.gz) a.raw.gz copy");
-    site.shell.run("tidewater volume import copy b --format raw 2>out");
-    assert!(!site.output().contains("warning"), "{}", site.output());
+}
+
+#[test]
+fn an_image_that_ends_within_its_last_cluster_is_refused() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run("seq 1000000 >text.raw; truncate -s 4M text.raw");
+    // The file that holds the data, and the options that create the image.
+    for (number, (data, options)) in [
+        ("image", "-O qcow2"),
+        ("image", "-O qcow2 -c"),
+        ("image", "-O qcow2 -o extended_l2=on"),
+        ("data", "-O qcow2 -o data_file=data"),
+        ("image", "-O vmdk"),
+        ("image-flat", "-O vmdk -o subformat=monolithicFlat"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        site.shell.run(&format!(
+            "rm -f image data; qemu-img convert {options} text.raw image
+             tidewater volume import image v{number} --follow-backing --replicas 1
+             tidewater volume export v{number} - | cmp - text.raw"
+        ));
+        for cut_bytes in [1, 511, 2000] {
+            site.shell.run(&format!("truncate -s -{cut_bytes} {data}"));
+            site.assert_refused("volume import image cut --follow-backing", 2, "incomplete");
+        }
+    }
+    site.json("volume import image cut --follow-backing --allow-truncated");
+}
+
+#[test]
+fn an_archive_that_contradicts_its_manifest_or_ends_between_members_is_refused() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run(
+        "echo '<?xml' >vm.ovf; sha256sum --tag vm.ovf disk.raw >vm.mf; sha1sum --tag disk.raw >old.mf
+         tar cf good.ova vm.ovf vm.mf disk.raw; tar cf last.ova vm.ovf disk.raw old.mf
+         tar cf lacking.ova vm.mf disk.raw; echo garbage >bad.mf; tar cf garbled.ova bad.mf disk.raw
+         tar cf two.tar disk.raw disk.qcow2; head -c $((20 * 2 ** 20 + 1024)) two.tar >cut.tar
+         echo >>vm.ovf; tar cf edited.ova vm.ovf vm.mf disk.raw
+         mkdir changed; cp disk.raw changed; echo x | dd of=changed/disk.raw conv=notrunc
+         tar cf changed.ova old.mf -C changed disk.raw; tar cf late.ova -C changed disk.raw -C .. old.mf",
+    );
+    for (file, reason) in [
+        ("changed.ova", r#""disk.raw" has another checksum"#),
+        ("<(gzip <late.ova)", r#""disk.raw" has another checksum"#),
+        ("edited.ova", r#""vm.ovf" has another checksum"#),
+        ("lacking.ova", r#""vm.ovf" is missing"#),
+        ("garbled.ova", "invalid line"),
+        ("<(cat cut.tar)", "incomplete"),
+    ] {
+        site.assert_refused(&format!("volume import {file} v"), 2, reason);
+    }
+    site.shell.run(NO_VOLUMES);
+    for name in ["good", "last"] {
+        site.json(&format!("volume import {name}.ova {name}"));
+        site.assert_holds_disk(name);
+    }
+}
+
+#[test]
+fn a_file_that_grows_during_its_import_is_refused() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run(
+        r#"mkdir wrapper; printf '#!/bin/sh\necho >>disk.qcow2; exec %s "$@"' "$(command -v qemu-img)" >wrapper/qemu-img
+           chmod +x wrapper/qemu-img; ! PATH=$PWD/wrapper:$PATH tidewater volume import disk.qcow2 v 2>out"#,
+    );
+    assert!(site.output().contains("has changed during the import"), "{}", site.output());
+    site.shell.run(NO_VOLUMES);
 }
 
 #[test]
@@ -228,7 +301,11 @@ fn damaged_circular_ambiguous_and_busy_images_are_refused() {
 fn an_endless_pipe_stops_before_it_fills_the_cluster() {
     let Some(site) = Site::start() else { return };
     for size in ["", "--size 1GiB"] {
-        site.assert_refused(&format!("volume import <(yes) v {size}"), 4, "not enough space");
+        site.assert_refused(
+            &format!("volume import <(yes) v --unknown-size {size}"),
+            4,
+            "not enough space",
+        );
     }
     site.shell.run(NO_VOLUMES);
 }
@@ -258,7 +335,7 @@ fn an_import_that_is_stopped_or_killed_leaves_no_volume() {
     let Some(site) = Site::start() else { return };
     for (signal, code) in [("TERM", 130), ("KILL", 137)] {
         let script = format!(
-            "mkfifo {signal}; tidewater volume import {signal} v --size 1GiB &
+            "mkfifo {signal}; tidewater volume import {signal} v --unknown-size --size 1GiB &
              exec 3>{signal}; cat disk.raw >&3; kill -{signal} $!; wait $!"
         );
         assert_eq!(site.shell.code_of(&script), Some(code), "{}", site.shell.printed());
@@ -328,6 +405,46 @@ impl Drop for LoopDevice<'_> {
         let code = self.0.code_of("losetup --detach $(cat device)");
         eprintln!("losetup --detach: {code:?}");
     }
+}
+
+#[test]
+fn a_device_gets_its_first_chunk_only_from_a_complete_export() {
+    if !have(&["cmp", "losetup"]) || !can_mount() {
+        return;
+    }
+    let Some(site) = Site::start() else { return };
+    isolate_mounts(site.cluster.directory()).unwrap();
+    site.shell.run("truncate -s 20M disk.raw; tidewater volume import disk.raw v");
+    // The device's file system has room for only a part of the volume.
+    site.shell.run(
+        "mkdir small; mount -t tmpfs -o size=8m tmpfs small; echo old >small/file; truncate -s 20M small/file
+         losetup --find --show small/file >device",
+    );
+    let _device = LoopDevice(&site.shell);
+    for target in ["$(cat device) --overwrite", "- >$(cat device)"] {
+        site.assert_refused(&format!("volume export v {target}"), 1, "cannot write");
+        site.shell.run("cmp -n 1M $(cat device) /dev/zero");
+    }
+    site.shell.run(
+        "mount -o remount,size=32m small; tidewater volume export v $(cat device) --overwrite
+         cmp $(cat device) disk.raw; umount --lazy small",
+    );
+}
+
+#[test]
+fn a_mounted_device_is_refused_by_name_and_as_standard_input() {
+    if !have(&["losetup"]) || !can_mount() {
+        return;
+    }
+    let Some(site) = Site::start() else { return };
+    isolate_mounts(site.cluster.directory()).unwrap();
+    site.shell.run("mkfs.ext4 -q ext4.raw 8M; losetup --find --show ext4.raw >device");
+    let _device = LoopDevice(&site.shell);
+    site.shell.run("mkdir m; mount $(cat device) m");
+    for source in ["$(cat device)", "- <$(cat device)"] {
+        site.assert_refused(&format!("volume import {source} v"), 2, "in use");
+    }
+    site.shell.run("umount m; tidewater volume import - v <$(cat device)");
 }
 
 /// A loop device stands in for each source, and shell functions for the other products' commands.

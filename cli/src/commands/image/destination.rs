@@ -13,7 +13,7 @@ use std::{
 use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::{Builder, TempPath};
 
-use super::descriptor_path;
+use super::{descriptor_path, raw::Layout};
 
 pub(super) const STDOUT: &str = "/dev/stdout";
 const PARTIAL_PREFIX: &str = "tidewater-partial-";
@@ -41,14 +41,13 @@ fn directory_of(path: &Path) -> &Path {
 
 impl Destination {
     pub(super) fn open(path: &Path, overwrites: bool) -> io::Result<Self> {
-        let in_place = |file, capacity_bytes| Self { file, capacity_bytes, staging: None };
         if path == Path::new(STDOUT) {
             let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             if file.metadata()?.is_file() {
                 // A shell has created the file. This fails if it belongs to another user, who then decides.
                 drop(file.set_permissions(Permissions::from_mode(MODE)));
             }
-            return Ok(in_place(file, None));
+            return Self::in_place(file);
         }
         if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -60,7 +59,7 @@ impl Destination {
             existing => existing?,
         };
         if !existing.is_file() && !existing.file_type().is_block_device() {
-            return Ok(in_place(File::options().write(true).open(path)?, None));
+            return Self::in_place(File::options().write(true).open(path)?);
         }
         if !overwrites {
             let message = "it already exists; --overwrite replaces its contents";
@@ -70,10 +69,16 @@ impl Destination {
             return Self::staged(fs::canonicalize(path)?, true);
         }
         // `O_EXCL` fails if the device is mounted.
-        let mut file = File::options().write(true).custom_flags(libc::O_EXCL).open(path)?;
-        let capacity_bytes = file.seek(SeekFrom::End(0))?;
-        file.rewind()?;
-        Ok(in_place(file, Some(capacity_bytes)))
+        Self::in_place(File::options().write(true).custom_flags(libc::O_EXCL).open(path)?)
+    }
+
+    fn in_place(mut file: File) -> io::Result<Self> {
+        let mut capacity_bytes = None;
+        if file.metadata()?.file_type().is_block_device() && file.stream_position()? == 0 {
+            capacity_bytes = Some(file.seek(SeekFrom::End(0))?);
+            file.rewind()?;
+        }
+        Ok(Self { file, capacity_bytes, staging: None })
     }
 
     fn staged(path: PathBuf, overwrites: bool) -> io::Result<Self> {
@@ -99,6 +104,14 @@ impl Destination {
 
     pub(super) fn is_new_file(&self) -> bool {
         self.staging.is_some()
+    }
+
+    pub(super) fn layout(&self) -> Layout {
+        match (&self.staging, self.capacity_bytes) {
+            (Some(_), _) => Layout::Sparse,
+            (None, Some(_)) => Layout::Device,
+            (None, None) => Layout::Stream,
+        }
     }
 
     pub(super) fn finish(self) -> io::Result<()> {

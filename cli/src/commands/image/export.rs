@@ -103,7 +103,7 @@ async fn copy(
         raw::allocated(volume).try_fold(0, |sum, (_, len)| future::ok(sum + len)).await?;
     if format == Format::Raw {
         let watch = |done| progress.set_part(done, data_bytes);
-        raw::export(volume, target, destination.is_new_file(), &watch).await?;
+        raw::export(volume, target, destination.layout(), &watch).await?;
     } else {
         qemu::export(volume, format, target, &|done| progress.set(done)).await?;
     }

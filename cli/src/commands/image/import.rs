@@ -19,7 +19,7 @@ use super::{
     CONCURRENCY, GROWTH_CHUNKS, file_failure,
     format::Format,
     input::{Input, STDIN},
-    length,
+    length::{self, LengthArgs},
     qemu::Image,
     raw::{self, Piece},
     unpack::{Unpacked, unpack},
@@ -56,9 +56,8 @@ pub(crate) struct Args {
     /// Volume size [default: the image's, rounded up to 4KiB]
     #[arg(long)]
     size: Option<ByteSize>,
-    /// Fail unless the unpacked disk has exactly this size; detects a pipe that ends early
-    #[arg(long, value_name = "SIZE")]
-    expect_size: Option<ByteSize>,
+    #[command(flatten)]
+    length: LengthArgs,
     /// Also read the backing files, data file or extents that the image names; only for trusted images
     #[arg(long)]
     follow_backing: bool,
@@ -86,20 +85,25 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let unreadable = |error| file_failure("read", path, &error);
     let encryption = args.key.secret()?.map_or(Encryption::None, Encryption::New);
     new_volume::check_free(&context.cluster, &args.name).await?;
-    let (input, _guard) = Input::open(path)?;
+    let (input, guard) = Input::open(path)?;
     let Unpacked { input, format, was_packed } =
         unpack(path, input, args.format, args.disk.as_deref())?;
-    let implied_bytes = length::implied_bytes(&input.head).filter(|_| args.format.is_none());
+    let implied_bytes = length::implied_bytes(&input.head);
     let (image_bytes, allocated_bytes, source) = if format == Format::Raw {
-        input.size_bytes().map_or(Ok(()), |bytes| length::check(path, bytes, implied_bytes))?;
+        match input.size_bytes() {
+            Some(bytes) => args.length.check_implied(path, bytes, implied_bytes)?,
+            // A decompressor fails if its input ends early.
+            None if was_packed => {}
+            None => args.length.admit_raw_pipe(path)?,
+        }
         (input.size_bytes(), input.allocated_bytes(), Copier::Raw(input))
     } else {
         let image = Image::new(path, input, format, was_packed)?;
-        let (size, allocated) = Box::pin(image.inspect(args.follow_backing)).await?;
+        let (size, allocated) = Box::pin(image.inspect(args.follow_backing, args.length)).await?;
         (Some(size), allocated, Copier::Qemu(image))
     };
     if let Some(bytes) = image_bytes {
-        length::check_expected(path, bytes, args.expect_size)?;
+        args.length.check_expected(path, bytes)?;
     }
     let needed_bytes = image_bytes.unwrap_or(1).next_multiple_of(BLOCK_BYTES);
     let size_bytes = args.size.map_or(needed_bytes, |size| size.0);
@@ -133,11 +137,12 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         let grows = image_bytes.or(args.size.map(|size| size.0)).is_none();
         Box::pin(write_unreserved(context, volume, pieces, grows)).await?;
         let bytes = image_bytes.unwrap_or(read_bytes.get());
-        length::check_expected(path, bytes, args.expect_size)?;
-        length::check(path, bytes, implied_bytes)
+        args.length.check_expected(path, bytes)?;
+        args.length.check_implied(path, bytes, implied_bytes)
     };
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
-        interrupt::or_interrupted(Box::pin(copy(volume, report))).await.map_err(ImportError::Copy)
+        let copied = interrupt::or_interrupted(Box::pin(copy(volume, report))).await;
+        copied.and_then(|()| guard.check_unchanged(path)).map_err(ImportError::Copy)
     };
     let replicas = match args.replicas {
         Some(replicas) => replicas,

@@ -8,6 +8,7 @@ use std::{
         unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
     },
     path::Path,
+    time::SystemTime,
 };
 
 use super::{
@@ -41,23 +42,49 @@ pub(super) struct Input {
     pub(super) source: Source,
 }
 
+/// Keeps QEMU from writing to an image, and detects other writers, such as a download that is still running.
+pub(super) struct Guard {
+    file: File,
+    version: Option<(u64, SystemTime)>,
+}
+
+/// The length and the modification time of a regular file.
+fn version_of(file: &File) -> io::Result<Option<(u64, SystemTime)>> {
+    let metadata = file.metadata()?;
+    Ok(metadata.is_file().then_some((metadata.len(), metadata.modified()?)))
+}
+
+impl Guard {
+    pub(super) fn check_unchanged(&self, path: &Path) -> Result<(), Failure> {
+        let version = version_of(&self.file).map_err(|error| file_failure("read", path, &error))?;
+        if version == self.version {
+            return Ok(());
+        }
+        Err(unsuitable(path, "has changed during the import")
+            .hint("wait until its writer has finished, and import it again"))
+    }
+}
+
 impl Input {
-    /// Fails if the image is in use. Also returns a handle that excludes writers for as long as it is open.
-    pub(super) fn open(path: &Path) -> Result<(Self, File), Failure> {
+    /// Fails if the image is in use.
+    pub(super) fn open(path: &Path) -> Result<(Self, Guard), Failure> {
         let unreadable = |error| file_failure("read", path, &error);
         let in_use = |user: &str| {
             unsuitable(path, format!("is in use by {user}"))
                 .hint("a copy would be inconsistent; stop its user, or import a snapshot of it")
         };
-        let file = if path == Path::new(STDIN) {
-            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        // Linux refuses to open a block device exclusively while it is mounted.
+        let is_device = path.metadata().is_ok_and(|found| found.file_type().is_block_device());
+        let flags = if is_device { libc::O_EXCL } else { 0 };
+        let open = || File::options().read(true).custom_flags(flags).open(path);
+        let file = if path != Path::new(STDIN) {
+            open()
+        } else if is_device
+            && open().is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
+        {
+            Err(io::ErrorKind::ResourceBusy.into())
         } else {
-            // Linux refuses to open a block device exclusively while it is mounted.
-            let is_device = path.metadata().is_ok_and(|found| found.file_type().is_block_device());
-            File::options()
-                .read(true)
-                .custom_flags(if is_device { libc::O_EXCL } else { 0 })
-                .open(path)
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
         };
         let file = file.map_err(|error| match error.kind() {
             io::ErrorKind::ResourceBusy => in_use("a mount or another device"),
@@ -66,9 +93,10 @@ impl Input {
         if file.is_terminal() {
             return Err(unreadable(io::Error::other("it is a terminal")));
         }
-        let guard = file.try_clone().map_err(unreadable)?;
+        let version = version_of(&file).map_err(unreadable)?;
+        let guard = Guard { file: file.try_clone().map_err(unreadable)?, version };
         let input = Self::of_file(file).map_err(unreadable)?;
-        if matches!(input.source, Source::File { .. }) && !exclude_writers(&guard) {
+        if matches!(input.source, Source::File { .. }) && !exclude_writers(&guard.file) {
             return Err(in_use("a QEMU process that may write to it"));
         }
         Ok((input, guard))

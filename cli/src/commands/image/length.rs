@@ -5,6 +5,7 @@ use std::path::Path;
 use super::unsuitable;
 use crate::{failure::Failure, units::ByteSize};
 
+pub(super) const COPY_AGAIN: &str = "copy it again; --allow-truncated imports it as it is";
 /// A disk with larger sectors is longer still, so the result remains a lower bound.
 const SECTOR_BYTES: u64 = 512;
 /// The type of the MBR entry that guards a GPT. Its length may exceed the disk's.
@@ -14,7 +15,7 @@ fn little_endian(bytes: &[u8]) -> u64 {
     bytes.iter().rfold(0, |sum, &byte| (sum << 8) | u64::from(byte))
 }
 
-fn big_endian(bytes: &[u8]) -> u64 {
+pub(super) fn big_endian(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |sum, &byte| (sum << 8) | u64::from(byte))
 }
 
@@ -42,24 +43,53 @@ pub(super) fn implied_bytes(head: &[u8]) -> Option<u64> {
     used.map(|at| (field(at + 8, 4) + field(at + 12, 4)) * SECTOR_BYTES).max()
 }
 
-pub(super) fn check(path: &Path, bytes: u64, implied_bytes: Option<u64>) -> Result<(), Failure> {
-    let Some(implied) = implied_bytes.filter(|&implied| implied > bytes) else { return Ok(()) };
-    let problem = format!(
-        "is incomplete: it has {bytes} bytes, but its partition table or file system needs {implied}"
-    );
-    Err(unsuitable(path, problem).hint("copy it again; --format raw imports its bytes unchanged"))
+/// What the user states about an image's length.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct LengthArgs {
+    /// Fail unless the unpacked disk has exactly this size; required for a pipe of raw data
+    #[arg(long, value_name = "SIZE")]
+    expect_size: Option<ByteSize>,
+    /// Take the end of a pipe of raw data for the end of the disk, even if its writer has failed
+    #[arg(long, conflicts_with = "expect_size")]
+    unknown_size: bool,
+    /// Import an image that is shorter than its partition table, file system or block map requires
+    #[arg(long)]
+    pub(super) allow_truncated: bool,
 }
 
-/// Fails unless the image has exactly the length that the user has stated, if any.
-pub(super) fn check_expected(
-    path: &Path,
-    bytes: u64,
-    expected: Option<ByteSize>,
-) -> Result<(), Failure> {
-    let Some(ByteSize(expected)) = expected.filter(|size| size.0 != bytes) else { return Ok(()) };
-    let problem = format!("has {bytes} bytes, but --expect-size is {expected} bytes");
-    Err(unsuitable(path, problem)
-        .hint("check the source's size, and that it was copied completely"))
+impl LengthArgs {
+    /// A pipe ends in the same way whether its writer has finished or died.
+    pub(super) fn admit_raw_pipe(self, path: &Path) -> Result<(), Failure> {
+        if self.expect_size.is_some() || self.unknown_size {
+            return Ok(());
+        }
+        Err(unsuitable(path, "is a pipe of raw data, which looks complete even if it ends early")
+            .hint("give the source's exact size with --expect-size; --unknown-size accepts any length"))
+    }
+
+    /// Fails if a raw image of `bytes` is shorter than its [`implied_bytes`].
+    pub(super) fn check_implied(
+        self,
+        path: &Path,
+        bytes: u64,
+        implied_bytes: Option<u64>,
+    ) -> Result<(), Failure> {
+        let implied_bytes = implied_bytes.filter(|_| !self.allow_truncated);
+        let Some(implied) = implied_bytes.filter(|&implied| implied > bytes) else { return Ok(()) };
+        let problem = format!(
+            "is incomplete: it has {bytes} bytes, but its partition table or file system needs {implied}"
+        );
+        Err(unsuitable(path, problem).hint(COPY_AGAIN))
+    }
+
+    /// Fails unless the image has exactly the length that the user has stated, if any.
+    pub(super) fn check_expected(self, path: &Path, bytes: u64) -> Result<(), Failure> {
+        let expected = self.expect_size.filter(|size| size.0 != bytes);
+        let Some(ByteSize(expected)) = expected else { return Ok(()) };
+        let problem = format!("has {bytes} bytes, but --expect-size is {expected} bytes");
+        Err(unsuitable(path, problem)
+            .hint("check the source's size, and that it was copied completely"))
+    }
 }
 
 #[cfg(test)]

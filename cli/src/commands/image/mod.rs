@@ -8,6 +8,8 @@ mod format;
 pub(super) mod import;
 mod input;
 mod length;
+mod manifest;
+mod qcow2;
 mod qemu;
 mod raw;
 mod unpack;

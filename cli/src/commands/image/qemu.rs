@@ -1,9 +1,9 @@
 //! Runs qemu-img. Paths must be absolute, so that it cannot take them for options or protocols.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Permissions},
-    io,
+    io::{self, Seek as _, SeekFrom},
     os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::{Output, Stdio},
@@ -31,7 +31,8 @@ use super::{
     CONCURRENCY, descriptor_path, file_failure,
     format::Format,
     input::{Input, Source},
-    length, unsuitable,
+    length::{self, COPY_AGAIN, LengthArgs},
+    qcow2, unsuitable,
 };
 use crate::failure::{Code, Failure};
 
@@ -75,6 +76,30 @@ struct Info {
     backing_filename_format: Option<String>,
     #[serde(default)]
     encrypted: bool,
+    #[serde(default)]
+    format_specific: FormatSpecific,
+}
+
+#[derive(Default, Deserialize)]
+struct FormatSpecific {
+    data: DataFiles,
+}
+
+/// The files that hold an image's data, if its format names them.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct DataFiles {
+    /// The external data file of a qcow2.
+    data_file: Option<PathBuf>,
+    /// The consecutive parts of a vmdk.
+    extents: Vec<Part>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Part {
+    filename: PathBuf,
+    virtual_size: u64,
 }
 
 #[derive(Deserialize)]
@@ -84,9 +109,12 @@ struct Measure {
     fully_allocated: u64,
 }
 
-/// A range of the virtual disk, and its place in the file if it has one.
+/// A range of the virtual disk, and its place in its file if it has one.
 #[derive(Deserialize)]
 struct Extent {
+    start: u64,
+    /// 0 unless the range comes from a backing file.
+    depth: u32,
     length: u64,
     offset: Option<u64>,
 }
@@ -207,49 +235,86 @@ impl Image {
     }
 
     /// A conversion would read the missing part of a truncated image as zeroes.
-    async fn check(&self) -> Result<(), Failure> {
-        let damaged = |cause: &str| {
-            unsuitable(&self.path, format!("is damaged or incomplete: {cause}"))
-                .hint("copy it again, or examine it with `qemu-img check`")
-        };
-        let file_bytes = self.input.size_bytes().unwrap_or_default();
+    async fn check(&self, info: &Info, length: LengthArgs) -> Result<(), Failure> {
+        let damaged =
+            |cause: &str| unsuitable(&self.path, format!("is damaged or incomplete: {cause}"));
         if self.format == Format::Raw {
-            return length::check(&self.path, file_bytes, length::implied_bytes(&self.input.head));
+            let file_bytes = self.input.size_bytes().unwrap_or_default();
+            let implied_bytes = length::implied_bytes(&self.input.head);
+            return length.check_implied(&self.path, file_bytes, implied_bytes);
         }
         let checked = wait(spawn(&mut self.command(&["check"]))?).await?;
         if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
-            return Err(damaged(&first_error(&checked)));
+            return Err(damaged(&first_error(&checked))
+                .hint("copy it again, or examine it with `qemu-img check`"));
         }
-        // The checks of these formats ignore the file's length.
-        if matches!(self.format, Format::Vdi | Format::Vhd) {
-            let extents: Vec<Extent> = self.query(&["map", "--output=json"]).await?;
-            if extents
-                .iter()
-                .any(|own| own.offset.is_some_and(|at| at.saturating_add(own.length) > file_bytes))
-            {
-                return Err(damaged("its data extends beyond the end of the file"));
-            }
+        if !length.allow_truncated && !self.is_complete(info).await? {
+            return Err(damaged("its data extends beyond the end of the file").hint(COPY_AGAIN));
         }
         Ok(())
     }
 
+    /// Whether the image's files contain all the data that it maps. `qemu-img check` ignores the length of a VDI, a VHD
+    /// or a flat vmdk, and lets the other formats end within their last cluster.
+    async fn is_complete(&self, info: &Info) -> Result<bool, Failure> {
+        if let (Format::Qcow2, Source::File { file, size_bytes, .. }) =
+            (self.format, &self.input.source)
+            && !qcow2::is_complete(file, *size_bytes)
+                .map_err(|error| file_failure("read", &self.path, &error))?
+        {
+            return Ok(false);
+        }
+        let lengths = self.data_lengths(&info.format_specific.data)?;
+        let extents: Vec<Extent> = self.query(&["map", "--output=json"]).await?;
+        let is_cut = |extent: &Extent| {
+            let file_bytes = lengths.range(..=extent.start).next_back().map(|(_, &bytes)| bytes);
+            extent.offset.map(|offset| offset.saturating_add(extent.length)) > file_bytes
+        };
+        Ok(!extents.iter().filter(|extent| extent.depth == 0).any(is_cut))
+    }
+
+    /// The length of each file with data, by the offset in the virtual disk at which that file begins.
+    fn data_lengths(&self, files: &DataFiles) -> Result<BTreeMap<u64, u64>, Failure> {
+        let length_of = |name: &Path| {
+            let path = self.absolute.parent().unwrap_or(&self.absolute).join(name);
+            let end = File::open(&path).and_then(|mut file| file.seek(SeekFrom::End(0)));
+            end.map_err(|error| file_failure("read", &path, &error))
+        };
+        let first = match &files.data_file {
+            Some(name) => length_of(name)?,
+            None => self.input.size_bytes().unwrap_or_default(),
+        };
+        let mut lengths = BTreeMap::from([(0, first)]);
+        let mut start = 0;
+        for part in &files.extents {
+            lengths.insert(start, length_of(&part.filename)?);
+            start += part.virtual_size;
+        }
+        Ok(lengths)
+    }
+
     /// Checks the image and its backing chain, and returns its virtual size and the size of its allocated chunks.
-    pub(super) async fn inspect(&self, follows: bool) -> Result<(u64, u64), Failure> {
+    pub(super) async fn inspect(
+        &self,
+        follows: bool,
+        length: LengthArgs,
+    ) -> Result<(u64, u64), Failure> {
         let info = self.describe(follows).await?;
         let mut seen = BTreeSet::new();
         let mut chain = Vec::new();
         let mut next = self.backing(&info, &mut seen)?;
         while let Some(image) = next {
-            next = image.backing(&image.describe(follows).await?, &mut seen)?;
-            chain.push(image);
+            let info = image.describe(follows).await?;
+            next = image.backing(&info, &mut seen)?;
+            chain.push((image, info));
         }
-        for image in chain.iter().rev() {
-            image.check().await?;
+        for (image, info) in chain.iter().rev() {
+            image.check(info, length).await?;
         }
         let clusters = format!("cluster_size={CHUNK_BYTES}");
         let args = ["measure", "--output=json", "-O", "qcow2", "-o", &clusters];
         let (checked, measure) =
-            futures::future::join(self.check(), self.query::<Measure>(&args)).await;
+            futures::future::join(self.check(&info, length), self.query::<Measure>(&args)).await;
         let measure = checked.and(measure)?;
         let hole_bytes = measure.fully_allocated.saturating_sub(measure.required);
         let mut allocated_bytes = info.virtual_size.saturating_sub(hole_bytes);

@@ -125,22 +125,33 @@ pub(super) fn allocated(volume: &Volume) -> impl Stream<Item = Result<(u64, u64)
     starts.map(query).buffered(CONCURRENCY).try_flatten()
 }
 
-/// Writes `volume` to `file`. A sparse file must be empty, and any other gets every byte in order.
+/// How an export writes to its file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// Only the data, to an empty file.
+    Sparse,
+    /// Every byte, in order.
+    Stream,
+    /// Every byte, but the first chunk last. A failed export then leaves no partition table or superblock.
+    Device,
+}
+
+/// Writes `volume` to `file`.
 pub(super) async fn export(
     volume: &Volume,
     (file, path): (&File, &Path),
-    is_sparse: bool,
+    layout: Layout,
     watch: &dyn Fn(u64),
 ) -> Result<(), Failure> {
     let failed = |error| file_failure("write", path, &error);
     let file = file.try_clone().map_err(failed)?;
     let size = volume.info().size_bytes;
-    if is_sparse {
+    if layout == Layout::Sparse {
         file.set_len(size).map_err(failed)?;
     }
     let (sender, receiver) = mpsc::channel(CONCURRENCY);
     let (done, written) = oneshot::channel();
-    thread::spawn(move || done.send(write_pieces(&file, receiver, is_sparse)));
+    thread::spawn(move || done.send(write_pieces(&file, receiver, layout, size)));
     let read = |(offset, len): (u64, u64)| async move {
         volume.read_at(offset, len as u32).await.map(|data| (offset, data))
     };
@@ -162,19 +173,33 @@ pub(super) async fn export(
 fn write_pieces(
     mut file: &File,
     mut pieces: mpsc::Receiver<(u64, Bytes)>,
-    is_sparse: bool,
+    layout: Layout,
+    size_bytes: u64,
 ) -> io::Result<()> {
     let zeroes = vec![0; CHUNK_BYTES as usize];
+    let mut head = Bytes::new();
     let mut end = 0;
+    if layout == Layout::Device {
+        end = CHUNK_BYTES.min(size_bytes);
+        file.write_all(&zeroes[..end as usize])?;
+        file.sync_data()?;
+    }
     while let Some((offset, data)) = pieces.blocking_recv() {
-        if !is_sparse {
-            for start in (end..offset).step_by(zeroes.len()) {
-                file.write_all(&zeroes[..CHUNK_BYTES.min(offset - start) as usize])?;
+        match layout {
+            Layout::Sparse if is_zero(&data) => {}
+            Layout::Sparse => file.write_all_at(&data, offset)?,
+            Layout::Device if offset == 0 => head = data,
+            Layout::Device | Layout::Stream => {
+                for start in (end..offset).step_by(zeroes.len()) {
+                    file.write_all(&zeroes[..CHUNK_BYTES.min(offset - start) as usize])?;
+                }
+                file.write_all(&data)?;
+                end = offset + data.len() as u64;
             }
-            file.write_all(&data)?;
-            end = offset + data.len() as u64;
-        } else if !is_zero(&data) {
-            file.write_all_at(&data, offset)?;
+        }
+        if layout == Layout::Device && offset == size_bytes {
+            file.sync_data()?;
+            file.write_all_at(&head, 0)?;
         }
     }
     Ok(())

@@ -17,6 +17,7 @@ use super::{
     file_failure,
     format::{Format, has},
     input::{Input, Source},
+    manifest::Manifest,
     raw, unsuitable,
 };
 use crate::failure::{Code, Failure};
@@ -73,18 +74,19 @@ pub(super) fn unpack(
     mut disk: Option<&str>,
 ) -> Result<Unpacked, Failure> {
     let unreadable = |error| file_failure("read", path, &error);
-    if stated == Some(Format::Raw) && without_compression(path) != path {
-        eprintln!(
-            "warning: {} is named like a compressed file, but --format raw imports its bytes unchanged; omit --format to decompress it",
-            path.display()
-        );
+    if stated == Some(Format::Raw)
+        && without_compression(path) != path
+        && let Some(Compression { program, .. }) = compression_of(&input.head)
+    {
+        return Err(unsuitable(path, format!("should be raw, but is in {program} format")).hint(
+            "omit --format to decompress it; to import its bytes unchanged, redirect it to standard input",
+        ));
     }
     let mut name = path.to_owned();
     let mut layers = 0;
     // Each iteration removes one layer.
     while stated != Some(Format::Raw) {
-        let is_signed = |&(at, magic): &(usize, &[u8])| has(&input.head, at, magic);
-        let compression = COMPRESSIONS.iter().find(|one| one.signatures.iter().any(is_signed));
+        let compression = compression_of(&input.head);
         let Some(packing) =
             compression.map(|one| one.program).or(has(&input.head, 257, b"ustar").then_some("tar"))
         else {
@@ -129,6 +131,11 @@ pub(super) fn unpack(
     Ok(Unpacked { input, format, was_packed })
 }
 
+fn compression_of(head: &[u8]) -> Option<&'static Compression> {
+    let is_signed = |&(at, magic): &(usize, &[u8])| has(head, at, magic);
+    COMPRESSIONS.iter().find(|one| one.signatures.iter().any(is_signed))
+}
+
 fn without_compression(name: &Path) -> PathBuf {
     let has_extension = |one: &Compression| {
         name.extension().is_some_and(|own| own.eq_ignore_ascii_case(one.extension))
@@ -157,6 +164,9 @@ fn extract(path: &Path, input: Input, wanted: Option<&str>) -> Result<(PathBuf, 
     let mut archive = tar::Archive::new(input.into_reader());
     let mut disks = Vec::new();
     let mut found = None;
+    let mut members = Vec::new();
+    let mut manifest = None;
+    let mut descriptor = None;
     for entry in archive.entries().map_err(unreadable)? {
         let mut entry = entry.map_err(unreadable)?;
         let name = entry.path().map_err(unreadable)?.into_owned();
@@ -166,9 +176,14 @@ fn extract(path: &Path, input: Input, wanted: Option<&str>) -> Result<(PathBuf, 
         let is_disk = Format::of_extension(&inner).is_some()
             || inner.extension().is_some_and(|own| own == "img");
         let is_wanted = wanted.map_or(is_disk, |wanted| Path::new(wanted) == name);
-        if !(kind.is_file() || kind.is_gnu_sparse()) {
+        // macOS stores the attributes of NAME in a member ._NAME.
+        let is_attributes =
+            name.file_name().is_some_and(|own| own.as_encoded_bytes().starts_with(b"._"));
+        if !(kind.is_file() || kind.is_gnu_sparse()) || is_attributes {
             continue;
         }
+        members.push(name.clone());
+        let has_extension = |extension: &str| name.extension().is_some_and(|own| own == extension);
         if is_wanted && found.is_none() {
             // The data of such a member starts with a map, which the library would return as part of it.
             if text.contains("GNUSparseFile.") {
@@ -182,13 +197,24 @@ fn extract(path: &Path, input: Input, wanted: Option<&str>) -> Result<(PathBuf, 
                     .hint("copy it again"));
             }
             found = Some((name, file));
+        } else if has_extension("mf") && manifest.is_none() {
+            manifest = Some(Manifest::read(path, &mut entry)?);
+        } else if has_extension("ovf") && descriptor.is_none() {
+            descriptor = Some((name, spool(&mut entry).map_err(unreadable)?));
         }
         if is_disk && disks.len() < LISTED_MAX {
             disks.push(format!("{text:?}"));
         }
     }
     // A decompressor verifies its checksum only at the end.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(unreadable)?;
+    let rest_bytes = io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(unreadable)?;
+    if let Some(manifest) = manifest {
+        manifest.verify(path, &members, found.iter().chain(&descriptor))?;
+    } else if rest_bytes == 0 {
+        // An archive ends with two empty blocks, of which the library has read only the first.
+        return Err(unsuitable(path, "is incomplete: it lacks the end of a tar archive")
+            .hint("copy it again, or unpack it and import the disk"));
+    }
     match found.filter(|_| wanted.is_some() || disks.len() == 1) {
         Some((name, file)) => Ok((name, Input::of_file(file).map_err(unreadable)?)),
         None if disks.is_empty() => Err(unsuitable(path, "is a tar archive without a disk image")
