@@ -198,6 +198,10 @@ impl Volume {
         &self.session.sizes
     }
 
+    pub(crate) fn access(&self) -> crate::keys::Access {
+        self.session.access.clone()
+    }
+
     /// Asks the meta nodes whether the attachment has ended, which an idle handle would not notice. Returns false if
     /// they do not answer.
     pub async fn is_fenced(&self) -> bool {

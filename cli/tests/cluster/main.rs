@@ -58,6 +58,7 @@ mod mount_safety;
 mod mounted;
 mod mounting;
 mod observe;
+mod offline_growth;
 mod on_tls;
 mod operations;
 mod other_users;

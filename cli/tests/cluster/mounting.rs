@@ -480,34 +480,6 @@ fn an_unmount_fails_after_a_write_has_failed_unnoticed() {
 }
 
 #[test]
-fn a_file_system_that_a_growth_has_left_with_errors_is_not_mounted_for_writing() {
-    if !is_possible(&["debugfs", "e2fsck"]) {
-        return;
-    }
-    // With this capability, the commands would grow the file system online.
-    rustix::thread::remove_capability_from_bounding_set(
-        rustix::thread::CapabilitySet::SYS_RESOURCE,
-    )
-    .expect("root may drop it");
-    let host = Host::start();
-    host.create("v", 64);
-    let on_device = |script: &str| {
-        let attached = host.ok("volume device attach v").json();
-        host.shell().run(&format!("device={}; {script}", text(&attached["device"])));
-        host.ok("volume device detach v");
-    };
-    // This is what an interrupted resize2fs leaves.
-    on_device(
-        "mkfs.ext4 -q $device; debugfs -w -R 'clri <7>' $device; debugfs -w -R 'ssv state 2' $device",
-    );
-    host.ok("volume resize v 256MiB");
-    assert!(host.run("volume mount v ./m").expect_code(1).stderr.contains("e2fsck -fy"));
-    on_device("e2fsck -fy $device || [ $? = 1 ]");
-    host.ok("volume mount v ./m");
-    assert!(size_of_file_system(&host.path("m")) > 200 << 20);
-}
-
-#[test]
 fn xfs_grows_while_mounted_and_under_an_agent() {
     if !is_possible(&["mkfs.xfs", "xfs_growfs"]) {
         return;

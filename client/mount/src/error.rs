@@ -68,8 +68,11 @@ pub enum Error {
     #[error("a write has failed, so data that was not synced successfully may be lost: {0}")]
     WriteFailed(String),
     /// The file system must not be mounted for writing before it is repaired.
-    #[error("the file system has errors, as after an interrupted growth")]
+    #[error("the file system has errors")]
     NeedsRepair,
+    /// A growth was interrupted, and the file system must not be mounted before it is rolled back.
+    #[error("cannot roll back an unfinished growth of the file system")]
+    GrowthNotUndone(#[source] tidewater_client::SnapshotError),
     /// The journal of a read-only volume cannot be replayed.
     #[error("cannot replay the journal into {}", .overlay.display())]
     Replay {
@@ -225,8 +228,10 @@ impl Error {
                  again and check its latest data"
             }
             Self::NeedsRepair => {
-                "free space if the cluster is full, then run `e2fsck -fy` on the device that \
-                 `tidewater volume device attach` gives"
+                "take a snapshot, then run `e2fsck -f` on the device that `tidewater volume device attach` gives"
+            }
+            Self::GrowthNotUndone(_) => {
+                "run `tidewater health`, and free space if the cluster is full; the next mount tries again"
             }
             Self::Replay { .. } => {
                 "make sure that the file has room to grow, or take the snapshot with --freeze"

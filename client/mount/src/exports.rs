@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio, sync::Arc, time::Duration};
 
-use tidewater_client::{BlockDevice, Io, IoDone, Volume};
+use tidewater_client::{BlockDevice, Cluster, Io, IoDone, Volume};
 use tidewater_proto::geometry::CHUNK_BYTES;
 use tokio::sync::Notify;
 
@@ -15,6 +15,7 @@ use crate::{
     helper::{Helper, Task},
     metadata::Metadata,
     nbd,
+    offline_growth::OfflineGrowth,
     options::{Driver, Options},
     overlay::Overlay,
     partition, report,
@@ -175,14 +176,18 @@ impl Exports {
     }
 }
 
-/// Prepares a volume for mounting at `directory`. Only a volume without any data is formatted. The journal of a
+/// Prepares the volume `name` for mounting at `directory`. Only a volume without any data is formatted. The journal of a
 /// read-only volume is replayed into the file `overlay`.
 pub(crate) async fn prepare(
+    cluster: &Cluster,
+    name: &str,
     volume: &Volume,
     directory: &Path,
     options: &Options,
     overlay: Option<&Path>,
 ) -> Result<(Disk, Usage)> {
+    let growth = OfflineGrowth { cluster, name, volume };
+    Box::pin(growth.recover()).await?;
     let formatted = format_if_blank(volume, directory, options).await?;
     let info = volume.info();
     let (usage, found) = examine(volume, directory, options).await?;
@@ -195,6 +200,7 @@ pub(crate) async fn prepare(
     };
     let keeps_size = is_partition || is_smaller && !can_grow;
     let usage = Usage { formatted, can_grow, keeps_size, ..usage };
+    Box::pin(growth.attempt(&usage, options)).await?;
     let disk = Disk::new(Some(volume.clone()));
     let needs_replay = info.read_only && !found.is_some_and(|found| found.is_clean);
     if let Some(path) = overlay.filter(|_| needs_replay) {

@@ -3,7 +3,6 @@
 use std::{
     convert::Infallible,
     fs::{File, TryLockError},
-    io::Read as _,
     os::fd::AsFd as _,
     path::Path,
     process::Stdio,
@@ -20,7 +19,7 @@ use tokio::time::timeout;
 use crate::{
     error::{Context as _, Error, Result},
     exports::Exports,
-    file_system::{FileSystem, Superblock},
+    file_system::FileSystem,
     helper::Task,
     loop_device,
     report::{self, Reporter},
@@ -109,31 +108,9 @@ pub(crate) fn is_running(device: &Path) -> bool {
 }
 
 /// The kernel grows a mounted ext4 only for a process with this capability, which many containers lack.
-fn can_grow_mounted_ext4() -> bool {
+pub(crate) fn can_grow_mounted_ext4() -> bool {
     let capabilities = rustix::thread::capabilities(None);
     capabilities.is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE))
-}
-
-/// Grows a file system that cannot be grown once it is mounted. This is the second choice, because it has no journal.
-/// Fails only if the file system is unfit for mounting.
-pub(crate) fn before_mounting(kind: FileSystem, device: &Path) -> Result<()> {
-    if kind != FileSystem::Ext4 || can_grow_mounted_ext4() {
-        return Ok(());
-    }
-    // An exit code below 4 means that no errors are left.
-    let check = |mode| {
-        let checked = tool("e2fsck").args(["-f", mode]).arg(device).output();
-        checked.is_ok_and(|checked| checked.status.code().is_some_and(|code| code < 4))
-    };
-    let is_fit = if check("-p") {
-        // Any error after a failed attempt is that attempt's own, so its repair needs nobody's consent.
-        run_tool(tool("resize2fs").arg(device)).is_ok() || check("-y")
-    } else {
-        let mut head = [0; 4096];
-        open(device)?.read_exact(&mut head).context("read the superblock")?;
-        Superblock::parse(&head).is_some_and(|found| !found.has_errors)
-    };
-    is_fit.then_some(()).ok_or(Error::NeedsRepair)
 }
 
 pub(crate) fn mounted(kind: FileSystem, device: &Path, directory: &Path) -> Result<()> {

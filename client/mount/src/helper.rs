@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     bind, control,
     error::{Context as _, Error, Result},
-    freeze, grow, handover, idle, keeper, nbd, partition,
+    freeze, grow, handover, idle, keeper, nbd, offline_growth, partition,
     registry::{Entry, Role},
     server, shared,
     supervisor::init,
@@ -82,6 +82,8 @@ pub(crate) enum Task {
         target: Target,
         namespaces_of: Option<u32>,
     },
+    /// Checks and grows an ext4 that is not mounted.
+    GrowOffline(Target),
     Freeze(Entry),
     Thaw(Entry),
     /// Disconnects an NBD device at the end of the standard input.
@@ -147,6 +149,7 @@ impl Task {
             Self::RemovePartitions(source) => partition::devices::remove(source),
             Self::DropCache(target) => handover::drop_cache(target),
             Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),
+            Self::GrowOffline(target) => offline_growth::run(target),
             Self::Freeze(entry) => freeze::hold(entry),
             Self::Thaw(entry) => freeze::thaw_abandoned(entry),
             Self::Guard { index, name } => {

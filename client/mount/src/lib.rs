@@ -34,6 +34,7 @@ mod loop_device;
 mod metadata;
 mod nbd;
 mod netlink;
+mod offline_growth;
 mod opener;
 mod options;
 mod overlay;

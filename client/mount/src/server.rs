@@ -223,7 +223,7 @@ impl Server {
         let started = async {
             let size = volume.info().size_bytes;
             let mut exports =
-                export(&entry, &volume, directory.as_deref(), request, options).await?;
+                export(cluster, &entry, &volume, directory.as_deref(), request, options).await?;
             exports.pace = pace;
             let size = exports.targets[0].usage.partition.map_or(size, |part| part.size_bytes);
             let tls = tls::current().ok().flatten();
@@ -373,6 +373,7 @@ fn record_session(entry: &Entry, volume: &Volume) -> io::Result<()> {
 }
 
 async fn export(
+    cluster: &Cluster,
     entry: &Entry,
     volume: &Volume,
     directory: Option<&Path>,
@@ -380,7 +381,9 @@ async fn export(
     options: &Options,
 ) -> Result<Exports> {
     let (disk, usage) = if let Some(directory) = directory {
-        exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
+        let overlay = entry.path(file::OVERLAY);
+        exports::prepare(cluster, &request.volume, volume, directory, options, Some(&overlay))
+            .await?
     } else {
         // A partition has a page cache of its own, which a handover would leave stale.
         let is_scanned = options.partitions != Partitions::Ignore && !request.is_movable;

@@ -94,7 +94,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Returns the block device, and a file that keeps a new loop device attached.
-    fn attach(&self, read_only: bool) -> Result<(Option<File>, PathBuf)> {
+    pub(crate) fn attach(&self, read_only: bool) -> Result<(Option<File>, PathBuf)> {
         let is_raw = self.usage.directory.is_none();
         let partitions = self.usage.partitions.as_deref().filter(|_| is_raw);
         if let Some(index) = self.source.nbd {
@@ -129,13 +129,9 @@ impl Target {
     pub(crate) fn mount(&self, is_private: bool) -> Result<()> {
         let (_held, device) = self.attach(self.usage.read_only)?;
         let Some(directory) = &self.usage.directory else { return Ok(()) };
-        // A failure to grow must not prevent the mount. The server tries again, and reports it.
-        let growing = self.usage.kind.filter(|_| self.usage.can_grow);
-        if let Some(kind) = growing {
-            grow::before_mounting(kind, &device)?;
-        }
         self.run_mount(&device, directory, is_private)?;
-        if let Some(kind) = growing {
+        // A failure to grow must not prevent the mount. The server tries again, and reports it.
+        if let Some(kind) = self.usage.kind.filter(|_| self.usage.can_grow) {
             drop(grow::mounted(kind, &device, directory));
         }
         Ok(())

@@ -235,6 +235,17 @@ impl Cluster {
         closing(&opened, self.changed_ranges(&opened, to.as_ref(), Some(&from))).await
     }
 
+    /// Opens a snapshot of `volume` for reading, with that handle's key.
+    #[doc(hidden)]
+    pub async fn open_snapshot_of(
+        &self,
+        volume: &Volume,
+        snapshot: &rpc::Snapshot,
+    ) -> Result<Volume, OpenError> {
+        let reader = Open { access: volume.access(), ..self.tool("rollback") };
+        self.volume(&snapshot.volume).open(reader.snapshot(&snapshot.name)).await
+    }
+
     /// Measures the space that a volume and its snapshots use.
     ///
     /// # Errors

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     device::DeviceInfo,
     error::BlockError,
-    keys::Xts,
+    keys::{Access, Xts},
     open::{Mode, Open},
     stats::VolumeStats,
     throttle::Throttle,
@@ -98,6 +98,7 @@ pub(super) struct Attached {
     pub(super) sizes: Arc<[u64]>,
     /// The lock generation. For the destination of a handover, it is the one that applies after the move.
     pub(super) tenure: u64,
+    pub(super) access: Access,
 }
 
 /// One attachment. The lock decides whether a request may run, and the router delivers it.
@@ -215,6 +216,7 @@ impl<D: Dial> Session<D> {
             durability: record.durability().into(),
             sizes: record.sizes.into(),
             tenure: record.tenure,
+            access: options.access.clone(),
         };
         let slots = Semaphore::new(options.io.queue_depth);
         let heartbeat = Cell::new(heartbeat);

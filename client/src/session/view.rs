@@ -12,7 +12,7 @@ use tidewater_proto::{
 use tokio::sync::watch;
 
 use super::{attach::Session, reports::Reports, volume::LocalVolume};
-use crate::{device::DeviceInfo, offload::Offload};
+use crate::{device::DeviceInfo, keys::Access, offload::Offload};
 
 pub(crate) struct SessionView {
     pub(crate) id: VolumeId,
@@ -24,6 +24,8 @@ pub(crate) struct SessionView {
     pub(crate) tenure: u64,
     /// The attached snapshot's id, or zero for the live volume.
     pub(crate) snapshot: u64,
+    /// Opens the volume's snapshots with the same key.
+    pub(crate) access: Access,
     info: DeviceInfo,
     /// Latest known volume size, which grows when the volume is resized.
     size_bytes: Arc<AtomicU64>,
@@ -49,6 +51,7 @@ impl SessionView {
             sizes: Arc::clone(&attached.sizes),
             tenure: attached.tenure,
             snapshot: volume.snapshot().map_or(0, |snapshot| snapshot.id),
+            access: attached.access.clone(),
             info: session.info(),
             size_bytes: match volume.snapshot() {
                 Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),

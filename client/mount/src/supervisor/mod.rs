@@ -140,7 +140,9 @@ impl Supervisor<'_> {
         for (name, directory) in &config.mounts {
             let Some(volume) = active.volume(name) else { continue };
             let size = volume.info().size_bytes;
-            let prepared = exports::prepare(volume, directory, &config.mounting, None).await;
+            let prepared =
+                exports::prepare(self.cluster, name, volume, directory, &config.mounting, None)
+                    .await;
             let (disk, usage) = prepared.map_err(|error| failed(error, name))?;
             names.push(name.clone());
             sizes.push((!usage.can_grow).then_some(size));
