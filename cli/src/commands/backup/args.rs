@@ -4,7 +4,7 @@ use std::{
     ffi::OsString,
     path::Path,
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         mpsc::{self, RecvTimeoutError},
     },
     time::Duration,
@@ -38,7 +38,7 @@ pub(crate) struct Location {
     passphrase_file: Option<OsString>,
     /// A pipe can be read only once, whereas a file is read each time so that it can be replaced.
     #[arg(skip)]
-    piped: OnceLock<Secret>,
+    piped: Arc<OnceLock<Secret>>,
 }
 
 fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Error> {
@@ -57,7 +57,7 @@ impl Location {
             s3_endpoint: on_server.map(|(_, url)| url.to_owned()),
             key_file: std::env::var_os(KEY_FILE),
             passphrase_file: std::env::var_os(PASSPHRASE_FILE),
-            piped: OnceLock::new(),
+            piped: Arc::default(),
         }
     }
 
@@ -151,7 +151,7 @@ pub(super) struct RetentionArgs {
     /// Apply --keep-last and --keep-within only to this volume
     #[arg(long, requires = "rule")]
     volume: Option<String>,
-    /// Remove this backup; may be repeated
+    /// Remove this backup, even if a schedule or a policy keeps it; may be repeated
     #[arg(long = "backup", value_name = "ID")]
     backups: Vec<String>,
 }

@@ -1,6 +1,7 @@
 //! `tidewater standby`.
 
 mod apply;
+mod catch_up;
 mod demote;
 mod plan;
 mod promote;
@@ -33,7 +34,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         all: bool,
     },
-    /// Make standbys and the rest of their groups writable, at the backup that they hold
+    /// Make standbys and the rest of their groups writable, after applying the newest backups in --repo
     Promote(promote::Args),
     /// Turn volumes into standbys of the other site; refused if they have writes that the other site lacks
     Demote(demote::Args),

@@ -1,9 +1,8 @@
-//! `standby promote`, which needs neither the repository nor the other site.
+//! `standby promote`, which also works without the repository and the other site.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
-use tidewater_backup::Catalog;
 use tidewater_client::{
     Cluster, MetaCode,
     rpc::{self, StandbyProblemKind as Kind, StandbyState},
@@ -12,7 +11,8 @@ use tidewater_proto::units::counted;
 
 use super::{
     apply::source_key,
-    plan::{Scope, plan, problem},
+    catch_up::Comparison,
+    plan::{Plan, Scope, problem},
     readiness::{self, Group},
     update::conclude,
     view::{Prospect, StandbyView},
@@ -32,7 +32,7 @@ const CONCURRENCY: usize = 16;
     .required(false)
     .default_value("")
     .hide_default_value(true)
-    .help("Repository that --dry-run compares the standbys with")))]
+    .help("Repository whose newer backups are applied first, if it answers; empty to promote without it")))]
 pub(crate) struct Args {
     /// Standbys to promote: all of them, or none
     #[arg(required_unless_present = "prefix")]
@@ -40,7 +40,8 @@ pub(crate) struct Args {
     /// Promote the standbys whose names start with this, group by group; may be repeated
     #[arg(long)]
     prefix: Vec<String>,
-    /// Also promote standbys that are unverified, not updated since their demotion, or of a replaced source
+    /// Also promote standbys that are unverified, not updated since their demotion, of a replaced source, or unable to
+    /// apply a newer backup
     #[arg(long)]
     force: bool,
     /// Show what a promotion would give now, and what is missing or blocked; change nothing
@@ -51,6 +52,11 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    fn scope(&self) -> Scope {
+        let volumes = self.volume.iter().cloned().collect();
+        Scope { volumes, prefixes: self.prefix.clone(), ..Scope::default() }
+    }
+
     fn is_chosen(&self, name: &str) -> bool {
         self.is_named(name) || self.prefix.iter().any(|prefix| name.starts_with(prefix))
     }
@@ -62,11 +68,19 @@ impl Args {
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
-    let standbys = cluster.list_standbys("").await?;
-    let problems = match cluster.list_standby_problems(rpc::Empty {}).await {
+    let mut problems = match cluster.list_standby_problems(rpc::Empty {}).await {
         Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
         reply => reply?.problems,
     };
+    if let Some(mut comparison) = Comparison::open(&args.location).await? {
+        let scope = args.scope();
+        problems = if args.dry_run {
+            with_pending(Box::pin(comparison.plan(cluster, &scope, &problems)).await?)
+        } else {
+            Box::pin(comparison.catch_up(context, &scope, &problems)).await?
+        };
+    }
+    let standbys = cluster.list_standbys("").await?;
     let mut failures = Vec::new();
     for prefix in &args.prefix {
         if !standbys.iter().any(|standby| standby.volume.starts_with(prefix)) {
@@ -116,7 +130,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }));
     let promoted: BTreeMap<_, _> =
         promoted.into_iter().map(|own| (own.volume.clone(), own)).collect();
-    warn(&promoted);
+    warn(&promoted, &problems);
     if failures.is_empty() || !promoted.is_empty() {
         context.output.list(&promoted.into_values().map(StandbyView::from).collect::<Vec<_>>())?;
     }
@@ -137,19 +151,13 @@ async fn promote(
     Ok(cluster.promote_standbys(rpc::PromoteStandbysRequest { volumes, force }).await?.standbys)
 }
 
-/// What an update would find in the repository now. A standby's newer backup is returned as a problem too.
-async fn compare(cluster: &Cluster, args: &Args) -> Result<Vec<rpc::StandbyProblem>, Failure> {
-    let volumes = args.volume.iter().cloned().collect();
-    let prefixes = args.prefix.clone();
-    let scope = Scope { volumes, prefixes, ..Scope::default() };
-    let repository = args.location.open(false).await?;
-    let plan = plan(cluster, &repository, &mut Catalog::default(), &scope).await?;
-    let pending = plan.updates.iter().flat_map(|update| &update.members).map(|member| {
-        let kind = if member.is_new { Kind::Missing } else { Kind::Other };
-        let message = format!("`tidewater standby update` would apply backup {}", member.backup.id);
-        problem(&member.name, kind, message)
+/// The plan's problems, and a note for each backup that a promotion would apply.
+fn with_pending(Plan { updates, problems, .. }: Plan) -> Vec<rpc::StandbyProblem> {
+    let pending = updates.iter().flat_map(|update| &update.members).map(|member| {
+        let message = format!("the promotion would first apply backup {}", member.backup.id);
+        problem(&member.name, Kind::Other, message)
     });
-    Ok(pending.chain(plan.problems).collect())
+    pending.chain(problems).collect()
 }
 
 /// Lists the outcome that each volume would have. Fails if the promotion would.
@@ -160,14 +168,6 @@ async fn rehearse(
     mut problems: Vec<rpc::StandbyProblem>,
     mut failures: Vec<Failure>,
 ) -> Result<(), Failure> {
-    if !args.location.repo.is_empty() {
-        match Box::pin(compare(&context.cluster, args)).await {
-            Ok(found) => problems.extend(found),
-            Err(failure) => {
-                eprintln!("warning: cannot compare the standbys with the repository: {failure}");
-            }
-        }
-    }
     let has_standby = |name: &&String| standbys.iter().any(|standby| standby.volume == **name);
     for name in args.volume.iter().filter(|name| !has_standby(name)) {
         problems.push(problem(name, Kind::Missing, format!("there is no standby {name:?}")));
@@ -218,7 +218,15 @@ async fn rehearse(
     conclude(failures)
 }
 
-fn warn(promoted: &BTreeMap<String, rpc::Standby>) {
+fn warn(promoted: &BTreeMap<String, rpc::Standby>, problems: &[rpc::StandbyProblem]) {
+    let is_forced = |own: &&rpc::StandbyProblem| {
+        own.kind() == Kind::Superseded && promoted.contains_key(&own.volume)
+    };
+    for message in
+        problems.iter().filter(is_forced).map(|own| &own.message).collect::<BTreeSet<_>>()
+    {
+        eprintln!("warning: {}", crate::output::escaped(message));
+    }
     let sources: BTreeSet<_> = promoted.values().map(source_key).collect();
     for (name, standby) in promoted {
         let (cluster, _) = source_key(standby);

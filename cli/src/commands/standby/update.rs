@@ -151,7 +151,7 @@ pub(super) fn conclude(failures: Vec<Failure>) -> Result<(), Failure> {
 pub(super) async fn execute(
     context: &Context,
     repository: &Repository,
-    Plan { updates, problems }: Plan,
+    Plan { updates, problems, .. }: Plan,
     mut failures: Vec<Failure>,
 ) -> Result<(), Failure> {
     let watch = watcher("updating");

@@ -2,6 +2,7 @@
 
 mod mishaps;
 mod model;
+mod promotion;
 
 use std::ops::Range;
 
@@ -337,7 +338,7 @@ fn a_killed_update_leaves_a_complete_backup_to_update_or_promote() {
     b.assert_holds(&a.group());
 
     let held = kill_update(3);
-    b.json(&format!("standby promote {VOLUME}"), 0);
+    b.json(&format!("standby promote {VOLUME} --repo="), 0);
     b.assert_holds(&held);
     b.fill(LOG, 0..512, 5);
     b.json(BACK_UP, 0);
