@@ -1,23 +1,27 @@
 //! The retention of each schedule that writes to a repository.
 //!
 //! Schedules with overlapping prefixes share their backups, so a manifest cannot name one owner. Instead, each schedule
-//! states its rules in the repository, and spares the backups that the rules of another one keep.
+//! states its rules in the repository, and every prune spares the backups that any of those rules keep.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backup, Catalog, Error, ErrorKind, Repository, Retention, format, history::usable,
-    repository::damaged, store::Directory,
+    Backup, Catalog, Error, ErrorKind, Lock, Repository, Retention, format,
+    history::usable,
+    lock::store_time_ms,
+    repository::damaged,
+    store::{Directory, Entry},
 };
 
 const CLAIMS: &str = "schedules";
 const CLAIM_BYTES_MAX: u64 = 1 << 20;
+const DAY_MS: u64 = 86_400_000;
 /// How long a claim outlasts the interval of a schedule that has stopped.
-const GRACE_MS: u64 = 7 * 86_400_000;
+const GRACE_MS: u64 = 7 * DAY_MS;
 
-/// The backups that a schedule keeps. Its cluster, prefixes and interval identify the schedule.
+/// The backups that a schedule keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Claim {
@@ -33,10 +37,21 @@ pub struct Claim {
     pub keep_within_ms: Option<u64>,
 }
 
+/// The outcome of applying retention rules.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Selection {
+    /// The ids of the backups to remove, sorted.
+    pub removed: Vec<String>,
+    /// The claims that keep backups which the rules have expired, each with the path of its file.
+    pub binding: Vec<(Claim, String)>,
+}
+
 impl Claim {
-    fn path(&self, repository: &Repository) -> String {
-        let identity = format::json(&(&self.cluster, &self.prefixes, self.every_ms));
-        format!("{CLAIMS}/{}.json", &repository.cipher.name(&identity).to_hex()[..16])
+    /// The hash covers the rules too, so that schedules which differ only in those have a file each.
+    fn path(&self, repository: &Repository, suffix: &str) -> String {
+        let hash = repository.cipher.name(&format::json(self)).to_hex();
+        format!("{CLAIMS}/{}{suffix}.json", &hash[..16])
     }
 
     fn covers(&self, backup: &Backup) -> bool {
@@ -46,66 +61,90 @@ impl Claim {
     }
 
     /// Divides the ids of the schedule's backups into those that it removes and those that it keeps.
-    fn divide(
-        &self,
-        catalog: &Catalog,
-        spared: BTreeSet<String>,
-    ) -> (BTreeSet<String>, BTreeSet<String>) {
+    fn divide(&self, catalog: &Catalog, spared: &BTreeSet<String>) -> (Vec<String>, Vec<String>) {
         let retention = Retention {
             keep_last: self.keep_last,
             keep_within: self.keep_within_ms.map(Duration::from_millis),
-            spared,
             ..Retention::default()
         };
-        let expired = retention.select_at(catalog, crate::now_ms());
+        let expired = retention.select_at(catalog, crate::now_ms(), spared);
         let own = catalog.of_policy(None).filter(|backup| self.covers(backup));
         own.map(|backup| backup.id.clone()).partition(|id| expired.binary_search(id).is_ok())
     }
 
-    /// Stores or renews the claim, and returns whether it has replaced different rules.
-    pub async fn renew(&self, repository: &Repository) -> Result<bool, Error> {
-        let path = self.path(repository);
-        let previous = usable(read(repository, &path).await)?;
-        match repository.put_record(&path, format::json(self)).await {
-            // Some servers forbid overwriting a retained object.
-            Err(error) if error.kind == ErrorKind::Refused => Ok(false),
-            result => result.map(|()| previous.is_some_and(|previous| previous != *self)),
+    /// Stores or renews the claim.
+    pub async fn renew(&self, repository: &Repository) -> Result<(), Error> {
+        // Some servers forbid overwriting a retained object. There, the claim gets a new file each day.
+        for suffix in [String::new(), format!("-{}", crate::now_ms() / DAY_MS)] {
+            match repository.put_record(&self.path(repository, &suffix), format::json(self)).await {
+                Err(error) if error.kind == ErrorKind::Refused => {}
+                result => return result,
+            }
         }
+        Ok(())
     }
 
-    /// Returns the ids to remove. Passes each claim that keeps further backups to `report`, with its path.
-    pub async fn select(
-        &self,
-        repository: &Repository,
-        catalog: &Catalog,
-        report: impl Fn(&Self, &str),
-    ) -> Result<Vec<String>, Error> {
-        let (expired, _) = self.divide(catalog, BTreeSet::new());
-        if expired.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut files = repository.store.list(CLAIMS).await?;
-        // Ages count from the latest renewal, so that only the store's clock matters.
-        let latest_ms = files.iter().map(|file| file.modified_ms).max().unwrap_or(0);
-        let own_path = self.path(repository);
-        files
-            .retain(|file| file.path != own_path && Directory::temporary_for(&file.path).is_none());
-
-        let mut spared = BTreeSet::new();
-        for file in files {
-            let Some(other) = read(repository, &file.path).await? else { continue };
-            if latest_ms.abs_diff(file.modified_ms) > other.every_ms.saturating_add(GRACE_MS) {
-                continue;
-            }
-            let (_, kept) = other.divide(catalog, BTreeSet::new());
-            if !kept.is_disjoint(&expired) {
-                report(&other, &file.path);
-            }
-            spared.extend(kept);
-        }
-        let (removed, _) = self.divide(catalog, spared);
-        Ok(removed.into_iter().collect())
+    /// Whether the claim has been stored, and not been withdrawn since.
+    pub async fn is_stored(&self, repository: &Repository) -> Result<bool, Error> {
+        repository.store.exists(&self.path(repository, "")).await
     }
+
+    /// Withdraws the claims that differ from this one only in their rules, and returns whether there were any. They are
+    /// this schedule's former rules, unless a running schedule stores them again.
+    pub async fn withdraw_former(&self, repository: &Repository) -> Result<bool, Error> {
+        let mut has_withdrawn = false;
+        for file in list(repository).await? {
+            let Some(other) = usable(read(repository, &file.path).await)? else { continue };
+            let is_same_schedule = (&other.cluster, &other.prefixes, other.every_ms)
+                == (&self.cluster, &self.prefixes, self.every_ms);
+            if is_same_schedule && other != *self {
+                has_withdrawn |= repository.store.delete(&[file.path]).await?.is_empty();
+            }
+        }
+        Ok(has_withdrawn)
+    }
+
+    /// Selects the backups that this schedule has expired and no other keeps.
+    pub async fn select(&self, lock: &Lock<'_>, catalog: &Catalog) -> Result<Selection, Error> {
+        let rules = |spared: &BTreeSet<String>| self.divide(catalog, spared).0;
+        honour(lock.repository, Some(lock), catalog, rules).await
+    }
+}
+
+/// Applies `rules`, which take the ids to spare and return the ids to remove, with the claims of the repository.
+pub(crate) async fn honour(
+    repository: &Repository,
+    lock: Option<&Lock<'_>>,
+    catalog: &Catalog,
+    rules: impl Fn(&BTreeSet<String>) -> Vec<String>,
+) -> Result<Selection, Error> {
+    let mut spared = BTreeSet::new();
+    let expired = BTreeSet::from_iter(rules(&spared));
+    if expired.is_empty() {
+        return Ok(Selection::default());
+    }
+    let now_ms = store_time_ms(lock).await?;
+    let mut binding = Vec::new();
+    for file in list(repository).await? {
+        let Some(claim) = read(repository, &file.path).await? else { continue };
+        if now_ms.abs_diff(file.modified_ms) > claim.every_ms.saturating_add(GRACE_MS) {
+            continue;
+        }
+        let (_, kept) = claim.divide(catalog, &BTreeSet::new());
+        if kept.iter().any(|id| expired.contains(id)) {
+            binding.push((claim, file.path));
+        }
+        spared.extend(kept);
+    }
+    let mut removed = rules(&spared);
+    removed.sort();
+    Ok(Selection { removed, binding })
+}
+
+async fn list(repository: &Repository) -> Result<Vec<Entry>, Error> {
+    let mut files = repository.store.list(CLAIMS).await?;
+    files.retain(|file| Directory::temporary_for(&file.path).is_none());
+    Ok(files)
 }
 
 async fn read(repository: &Repository, path: &str) -> Result<Option<Claim>, Error> {

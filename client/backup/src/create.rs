@@ -281,7 +281,6 @@ pub async fn create_stored(
         source: history.source.clone(),
         generation,
         sequence,
-        knows_policies: true,
         created_ms: crate::now_ms(),
         size_bytes,
         read_bytes,

@@ -108,9 +108,6 @@ pub struct Manifest {
     /// Counts the volume's backups, and orders those of the same snapshot.
     #[serde(default)]
     pub(crate) sequence: u64,
-    /// Whether the prunes of the release that wrote the manifest respect [`Source::policy`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) knows_policies: bool,
     /// Unix milliseconds.
     pub created_ms: u64,
     /// The volume's size.

@@ -9,6 +9,7 @@ mod cipher;
 mod claims;
 mod create;
 mod error;
+mod fence;
 mod format;
 mod group;
 mod history;
@@ -30,7 +31,7 @@ mod suspects;
 mod tests;
 
 pub use catalog::{Catalog, Found};
-pub use claims::Claim;
+pub use claims::{Claim, Selection};
 pub use create::{Base, create, create_stored};
 pub use error::{Error, ErrorKind};
 pub use format::{Backup, Manifest, Origin, PolicyMark, Source};

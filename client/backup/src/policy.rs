@@ -6,9 +6,6 @@ use tidewater_proto::{protection::Zone, rpc};
 
 use crate::{Backup, Catalog, Error, ErrorKind, PolicyMark, group::Members};
 
-/// How long after its last backup an older release is assumed to be in use. This covers a monthly job.
-const OLDER_RELEASE_MS: u64 = 32 * 86_400_000;
-
 /// The rules of one policy, which apply only to its own backups of the volumes that it still covers.
 #[derive(Debug)]
 pub struct PolicyRetention {
@@ -82,21 +79,5 @@ impl PolicyRetention {
             by_snapshot.values().map(|backup| backup.manifest.source.snapshot_ms).collect();
         let verdicts = by_snapshot.into_values().zip(self.rules.kept(&self.zone, &times_ms));
         verdicts.filter_map(|(backup, is_kept)| is_kept.then_some(&backup.id)).collect()
-    }
-
-    /// Returns a warning if a release that ignores policies appears to use the repository. Prunes leave no trace, so
-    /// the evidence is a recent backup by such a release, unless a newer release has since taken over its volume.
-    pub fn older_pruner(&self, catalog: &Catalog) -> Option<String> {
-        let newest: BTreeMap<_, _> =
-            catalog.of_policy(None).map(|backup| (backup.volume_key(), backup)).collect();
-        let since_ms = crate::now_ms().saturating_sub(OLDER_RELEASE_MS);
-        let mut recent =
-            newest.into_values().filter(|backup| backup.manifest.created_ms > since_ms);
-        let backup = recent.find(|backup| !backup.manifest.knows_policies)?;
-        Some(format!(
-            "a release before 0.4.0 created backup {backup}, and its prunes would also remove the backups of policy \
-             {:?}; upgrade or stop that timer or schedule",
-            self.mark.name
-        ))
     }
 }

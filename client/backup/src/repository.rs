@@ -154,7 +154,7 @@ impl Repository {
         index.ok_or_else(|| damaged(&object_path(hash), "not an index"))
     }
 
-    /// Reads a manifest, which may be revoked.
+    /// Reads a manifest, which may be revoked. The [fence](crate::fence) counts as absent.
     pub(crate) async fn manifest(&self, id: &str) -> Result<Option<Backup>, Error> {
         let path = manifest_path(id);
         let Some(stored) = self.store.get(&path, MANIFEST_BYTES_MAX).await? else {
@@ -165,7 +165,7 @@ impl Repository {
         let content = content.ok_or_else(|| not_authentic(&path).hint(hint()))?;
         let manifest = Manifest::decode(&self.cipher, id, &content)
             .map_err(|cause| damaged(&path, &format!("corrupt: {cause}")).hint(hint()))?;
-        Ok(Some(Backup { id: id.to_owned(), manifest }))
+        Ok((!manifest.is_fence()).then(|| Backup { id: id.to_owned(), manifest }))
     }
 
     /// Reads a backup if it is listed.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Backup, Catalog, Error, Repository};
+use crate::{Backup, Catalog, Error, Lock, Repository, Selection, claims};
 
 /// How far the pruning host's clock is believed beyond the snapshot of a cluster's newest backup.
 const CLOCK_LEAD_MAX_MS: u64 = 60_000;
@@ -21,10 +21,8 @@ pub struct Retention {
     pub keep_within: Option<Duration>,
     /// Apply the rules only to the volumes with this name.
     pub volume: Option<String>,
-    /// Remove these backups, whatever the rules say.
+    /// Remove these backups, whatever the rules and the claims of schedules say.
     pub backups: Vec<String>,
-    /// The rules keep these backups, and their groups.
-    pub(crate) spared: BTreeSet<String>,
 }
 
 impl Retention {
@@ -37,17 +35,33 @@ impl Retention {
         self.keep_last.is_some() || self.keep_within.is_some()
     }
 
-    /// Returns the ids to remove, sorted.
-    pub fn select(&self, repository: &Repository, catalog: &Catalog) -> Result<Vec<String>, Error> {
+    /// Selects the named backups, and those that the rules have expired and no schedule keeps.
+    pub async fn select(
+        &self,
+        repository: &Repository,
+        lock: Option<&Lock<'_>>,
+        catalog: &Catalog,
+    ) -> Result<Selection, Error> {
         let listed = catalog.backups.iter().map(|backup| &backup.id);
         let known: BTreeSet<_> = listed.chain(catalog.damaged.iter().map(|(id, _)| id)).collect();
-        match self.backups.iter().find(|id| !known.contains(id)) {
-            Some(id) => Err(repository.unknown(id)),
-            None => Ok(self.select_at(catalog, crate::now_ms())),
+        if let Some(id) = self.backups.iter().find(|id| !known.contains(id)) {
+            return Err(repository.unknown(id));
         }
+        let rules = |spared: &BTreeSet<String>| self.select_at(catalog, crate::now_ms(), spared);
+        if !self.has_rule() {
+            // Not even a damaged claim may prevent this, or a full repository would stay full.
+            return Ok(Selection { removed: rules(&BTreeSet::new()), binding: Vec::new() });
+        }
+        claims::honour(repository, lock, catalog, rules).await
     }
 
-    pub(crate) fn select_at(&self, catalog: &Catalog, now_ms: u64) -> Vec<String> {
+    /// Returns the ids to remove, sorted. The rules keep the `spared` backups and their groups.
+    pub(crate) fn select_at(
+        &self,
+        catalog: &Catalog,
+        now_ms: u64,
+        spared: &BTreeSet<String>,
+    ) -> Vec<String> {
         let mut removed: BTreeSet<&String> = self.backups.iter().collect();
         let chosen: Option<BTreeSet<_>> = self
             .volume
@@ -68,7 +82,7 @@ impl Retention {
             let now_ms = now_ms.min(newest_ms[key.cluster].saturating_add(CLOCK_LEAD_MAX_MS));
             expired.extend(self.expired(catalog, &backups, now_ms));
         }
-        expired.retain(|backup| !self.spared.contains(&backup.id));
+        expired.retain(|backup| !spared.contains(&backup.id));
         // The other volumes are judged too, or prunes of one volume at a time would never remove a group.
         let needed =
             catalog.needed_by_groups(None, &removed, &expired.iter().map(|b| &b.id).collect());

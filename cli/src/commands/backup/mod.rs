@@ -11,7 +11,9 @@ pub(crate) mod slots;
 pub(super) mod tracking;
 mod view;
 
-use tidewater_backup::{self as backup, Access, Catalog, Error, ErrorKind, Lock, Retention};
+use tidewater_backup::{
+    self as backup, Access, Catalog, Error, ErrorKind, Lock, Retention, Selection,
+};
 
 use tidewater_proto::units::counted;
 
@@ -21,7 +23,7 @@ use crate::{
     commands::Context,
     failure::{Code, Failure},
     interrupt,
-    output::{Format, line},
+    output::{Format, escaped, line},
     progress::Progress,
 };
 
@@ -149,19 +151,19 @@ async fn verify(
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let repository = &args.location.open(false).await?;
     let retention = Retention::from(args.retention);
-    let warned = std::sync::Once::new();
-    let select = async |catalog: &Catalog| -> Result<_, Failure> {
-        let Some(name) = &args.policy else { return Ok(retention.select(repository, catalog)?) };
+    let select = async |lock: Option<&Lock<'_>>, catalog: &Catalog| -> Result<_, Failure> {
+        let Some(name) = &args.policy else {
+            return Ok(retention.select(repository, lock, catalog).await?);
+        };
         let rules = policy::retention_at(&context.cluster, name, &args.location.address()?).await?;
-        if let Some(warning) = rules.older_pruner(catalog) {
-            warned.call_once(|| eprintln!("warning: {warning}"));
-        }
-        Ok(rules.select(catalog))
+        let mut selection = Selection::default();
+        selection.removed = rules.select(catalog);
+        Ok(selection)
     };
     // The question comes before the lock, so that a prompt does not hold up backups.
     let mut confirmed = None;
     if !args.dry_run && !context.yes && (retention.can_remove() || args.policy.is_some()) {
-        let removed = select(&repository.catalog().await?).await?;
+        let removed = select(None, &repository.catalog().await?).await?.removed;
         if !removed.is_empty() {
             context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
         }
@@ -170,7 +172,15 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let watch = watcher("pruning");
     let run = async |lock: Option<&Lock<'_>>| {
         let catalog = repository.catalog().await?;
-        let mut removed = select(&catalog).await?;
+        let Selection { mut removed, binding, .. } = select(lock, &catalog).await?;
+        for (claim, file) in binding {
+            eprintln!(
+                "note: the schedule for {:?} keeps further backups; --backup removes them, and if the schedule has \
+                 been retired, delete {} from the repository",
+                claim.prefixes,
+                escaped(&file)
+            );
+        }
         removed.retain(|id| confirmed.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
         backup::prune(repository, lock, catalog, removed, &watch).await.map_err(Failure::from)
     };

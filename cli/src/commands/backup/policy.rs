@@ -59,9 +59,6 @@ pub(in crate::commands) async fn preview(
     } else {
         retention(cluster, proposed).await?
     };
-    if let Some(warning) = rules.older_pruner(&catalog) {
-        eprintln!("warning: {warning}");
-    }
     Ok(rules.select(&catalog))
 }
 

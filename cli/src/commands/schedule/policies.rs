@@ -12,7 +12,7 @@ use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
 use super::{
     backups::{log_created, tool_of},
-    pruner::Pruner,
+    pruner::{Pruner, fence_older_pruners},
     queue::Pace,
     settings::Schedule,
     worker::{self, warn, watched},
@@ -146,6 +146,7 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool
     }
     let _turn = pruner.admit_backup().await;
     let repository = or_interrupted(Box::pin(open(schedule, &cut.policy))).await?;
+    or_interrupted(Box::pin(fence_older_pruners(cluster, &repository))).await?;
     let sources = match or_interrupted(async { Ok(sources(cluster, cut).await) }).await? {
         // The snapshot has expired or the volume has gone since the search.
         Err(error) if error.code == MetaCode::NotFound => None,

@@ -7,8 +7,10 @@ use std::{
 
 use futures::FutureExt as _;
 use tidewater_backup::{
-    self as backup, Access, Catalog, Claim, Error, ErrorKind, Lock, Repository,
+    self as backup, Access, Catalog, Claim, Error, ErrorKind, Lock, Repository, Selection,
 };
+use tidewater_client::{Cluster, rpc};
+use tidewater_proto::feature_level;
 use tokio::{
     sync::{RwLock, RwLockReadGuard},
     time::{sleep, timeout},
@@ -33,8 +35,17 @@ pub(super) struct Pruner {
     turns: RwLock<()>,
     /// Whether a backup has started since the last prune. A site with only standbys must not write to the repository.
     has_work: Cell<bool>,
-    /// When the schedule last stated its retention, and the id of that repository.
-    claimed: RefCell<Option<(Instant, String)>>,
+    claimed: RefCell<Option<Claimed>>,
+    /// When the schedule withdrew what it took for its former rules.
+    withdrawn_at: Cell<Option<Instant>>,
+}
+
+/// The latest statement of the schedule's retention.
+#[derive(Clone)]
+struct Claimed {
+    claim: Claim,
+    at: Instant,
+    repository_id: String,
 }
 
 impl Pruner {
@@ -45,31 +56,50 @@ impl Pruner {
         turn
     }
 
-    /// Protects the backups that this schedule keeps from the prunes of other schedules.
+    /// Protects the backups that this schedule keeps from other prunes.
     pub(super) async fn renew_claim(
         &self,
         schedule: &Schedule,
         repository: &Repository,
         id: &str,
     ) -> Result<(), Failure> {
-        if self
-            .claimed
-            .borrow()
-            .as_ref()
-            .is_some_and(|(at, known)| known == id && at.elapsed() < CLAIM_INTERVAL)
-        {
+        let previous = self.claimed.borrow().clone().filter(|own| own.repository_id == id);
+        if previous.as_ref().is_some_and(|own| own.at.elapsed() < CLAIM_INTERVAL) {
             return Ok(());
         }
-        if schedule.claim().await?.renew(repository).await? {
-            tracing::warn!(
-                "replaced the retention of a schedule with the same prefixes and interval; if that schedule still runs, give both the same rules"
-            );
+        let claim = schedule.claim().await?;
+        claim.renew(repository).await?;
+        fence_older_pruners(&schedule.cluster, repository).await?;
+        if previous.is_none() && claim.withdraw_former(repository).await? {
+            self.withdrawn_at.set(Some(Instant::now()));
         }
-        self.claimed.replace(Some((Instant::now(), id.to_owned())));
+        let repository_id = id.to_owned();
+        self.claimed.replace(Some(Claimed { claim, at: Instant::now(), repository_id }));
         Ok(())
     }
 
     pub(super) async fn serve(&self, schedule: &Schedule) {
+        let defend = async {
+            while or_interrupted(sleep(schedule.pace.period()).map(Ok)).await.is_ok() {
+                // The backups report a repository that is unavailable.
+                if let Err(failure) = or_interrupted(Box::pin(self.restore_claim(schedule))).await {
+                    tracing::debug!("cannot check the schedule's claim: {failure}");
+                }
+            }
+        };
+        futures::future::join(defend, self.prune_periodically(schedule)).await;
+    }
+
+    /// Stores the claim again if another schedule has taken it for its own former rules.
+    async fn restore_claim(&self, schedule: &Schedule) -> Result<(), Failure> {
+        let Some(Claimed { claim, .. }) = self.claimed.borrow().clone() else { return Ok(()) };
+        if !claim.is_stored(&*schedule.repository().await?).await? {
+            claim.renew(&schedule.own_repository().await?.0).await?;
+        }
+        Ok(())
+    }
+
+    async fn prune_periodically(&self, schedule: &Schedule) {
         let Schedule { args, pace, .. } = schedule;
         let has_rules = args.policies || args.keep_last.is_some() || args.keep_within.is_some();
         let interval = args.prune_every.unwrap_or(pace.every.max(DEFAULT_INTERVAL));
@@ -102,6 +132,12 @@ impl Pruner {
         let _turn = timeout(schedule.pace.period(), self.turns.write())
             .await
             .map_err(|_| Failure::new(Code::Conflict, "a backup is still running"))?;
+        let objection_time = RETRY_PERIODS * schedule.pace.period();
+        if self.withdrawn_at.get().is_some_and(|at| at.elapsed() < objection_time) {
+            let message =
+                "a running schedule may still restore the rules that this one has replaced";
+            return Err(Failure::new(Code::Conflict, message));
+        }
         // Dropping a prune would withdraw the intent of a deletion that is still in flight.
         let watch = |_| {
             if interrupt::is_requested() {
@@ -111,7 +147,7 @@ impl Pruner {
         };
         let work = async |lock: &Lock<'_>| {
             let catalog = repository.catalog().await?;
-            let removed = or_interrupted(Box::pin(expired(schedule, repository, &catalog))).await?;
+            let removed = or_interrupted(Box::pin(expired(schedule, lock, &catalog))).await?;
             backup::prune(repository, Some(lock), catalog, removed, &watch)
                 .await
                 .map_err(Failure::from)
@@ -135,23 +171,32 @@ impl Pruner {
 /// The ids to remove. The policies are read after the catalog, which can take long, so that their latest changes apply.
 async fn expired(
     schedule: &Schedule,
-    repository: &Repository,
+    lock: &Lock<'_>,
     catalog: &Catalog,
 ) -> Result<Vec<String>, Failure> {
-    let report = |other: &Claim, file: &str| {
+    let Selection { mut removed, binding, .. } =
+        schedule.claim().await?.select(lock, catalog).await?;
+    for (other, file) in binding {
         tracing::warn!(
             prefixes = ?other.prefixes,
             every = %Span(Duration::from_millis(other.every_ms)),
             "kept backups for another schedule; if it has been retired, delete {file} from the repository"
         );
-    };
-    let mut removed = schedule.claim().await?.select(repository, catalog, report).await?;
+    }
     for policy in policies::served(schedule).await? {
-        let retention = policy::retention(&schedule.cluster, &policy).await?;
-        if let Some(warning) = retention.older_pruner(catalog) {
-            tracing::warn!("{warning}");
-        }
-        removed.extend(retention.select(catalog));
+        removed.extend(policy::retention(&schedule.cluster, &policy).await?.select(catalog));
     }
     Ok(removed)
+}
+
+/// Precedes a backup that earlier releases would prune. Until the upgrade is finalized, those may still have to run.
+pub(super) async fn fence_older_pruners(
+    cluster: &Cluster,
+    repository: &Repository,
+) -> Result<(), Failure> {
+    let status = cluster.status(rpc::StatusRequest::default()).await?;
+    if status.feature_level >= feature_level::RELEASE_0_5 {
+        repository.fence_older_pruners().await?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Several schedules for one volume.
+//! Several schedules, and manual prunes, for one volume.
 
 use super::site::Site;
 use crate::tool::{can_mount, have};
@@ -64,4 +64,38 @@ fn a_second_schedule_drops_neither_the_interval_nor_the_backups_of_the_first() {
     site.shell
         .run("touch -d '38 days ago' $TIDEWATER_BACKUP_REPO/$(grep -om1 'schedules/.*json' log)");
     site.wait("the claim to lapse", || !site.backups("prod/db").contains(&monthly));
+}
+
+#[test]
+fn a_manual_prune_honours_a_schedule_until_its_claim_lapses_or_a_backup_is_named() {
+    let shared = tempfile::tempdir().expect("a directory");
+    let site = Site::start(shared.path(), &["a", "b"]);
+    let counts = || ["a", "b"].map(|name| site.backups(name).len());
+    // The second schedule differs only in its rules, which must not replace those of the running one.
+    let generous = site.schedule("--every 1s --prefix a --keep-last 100");
+    site.wait("three backups", || counts()[0] >= 3);
+    let kept = site.backups("a");
+    let strict = site.schedule("--every 1s --prefix a --keep-last 1 --prune-every 1s");
+    site.await_logged("kept backups for another schedule", 2);
+    assert!(strict.stop().success());
+    assert!(generous.stop().success());
+    assert!(site.backups("a").starts_with(&kept));
+
+    site.shell.run("tidewater backup create b; tidewater backup create b");
+    let [claimed, _] = counts();
+    site.shell.run(
+        "tidewater backup prune --keep-last 1 --volume a --yes 2>&1 | grep 'note: the schedule'",
+    );
+    site.shell.run("tidewater backup prune --keep-last 1 --yes");
+    assert_eq!(counts(), [claimed, 1]);
+
+    site.shell.run("cd $TIDEWATER_BACKUP_REPO; echo garbage >schedules/damaged.json");
+    assert_eq!(site.shell.code_of("tidewater backup prune --keep-last 1 --yes"), Some(6));
+    site.shell.run(&format!("tidewater backup prune --backup {} --yes", kept[0]["id"]));
+    assert_eq!(counts(), [claimed - 1, 1]);
+
+    site.shell.run("cd $TIDEWATER_BACKUP_REPO/schedules; rm damaged.json; touch -d '8 days ago' *");
+    site.shell.run("rm -f $TIDEWATER_BACKUP_REPO/backups/*.pending");
+    site.shell.run("tidewater backup prune --keep-last 1 --yes");
+    assert_eq!(counts(), [1, 1]);
 }

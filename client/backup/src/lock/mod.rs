@@ -61,6 +61,15 @@ pub struct Lock<'a> {
     leftovers: RefCell<Vec<String>>,
 }
 
+/// The time at which `lock` was taken, by the store's clock. Without a lock file, this host's present time.
+pub(crate) async fn store_time_ms(lock: Option<&Lock<'_>>) -> Result<i64, Error> {
+    let stored_ms = match lock {
+        Some(lock) => LockFiles::list(lock.repository).await?.times_ms(&lock.path).0,
+        None => None,
+    };
+    Ok(stored_ms.unwrap_or_else(|| crate::now_ms().cast_signed()))
+}
+
 impl<'a> Lock<'a> {
     fn new(repository: &'a Repository, extension: &str) -> Self {
         Self::with_id(repository, rand::random(), extension)

@@ -236,7 +236,6 @@ fn manifest(volume: &str, snapshot_ms: u64) -> Manifest {
         source: Source { volume: volume.to_owned(), snapshot_ms, ..Source::default() },
         generation: 0,
         sequence: 0,
-        knows_policies: true,
         created_ms: snapshot_ms,
         size_bytes: SIZE,
         read_bytes: 0,

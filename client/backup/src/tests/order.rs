@@ -35,7 +35,7 @@ fn rules(keep_last: Option<u32>, days: Option<u64>) -> Retention {
 }
 
 fn removed(retention: &Retention, catalog: &Catalog, day: u64) -> String {
-    retention.select_at(catalog, day * DAY_MS).join(" ")
+    retention.select_at(catalog, day * DAY_MS, &[].into()).join(" ")
 }
 
 #[test]
@@ -99,7 +99,7 @@ proptest! {
     ) {
         let row = |(cluster, name, id, day): (usize, usize, u64, u64)| (["x", "y"][cluster], ["a", "b"][name], id, day);
         let rows: Vec<Row> = rows.into_iter().map(row).collect();
-        for id in rules(keep_last, days).select_at(&catalog(&rows), today * DAY_MS) {
+        for id in rules(keep_last, days).select_at(&catalog(&rows), today * DAY_MS, &[].into()) {
             let position: usize = id.parse().unwrap();
             let (cluster, _, volume, _) = rows[position];
             let newer = rows[position + 1..].iter().filter(|row| (row.0, row.2) == (cluster, volume));
@@ -138,7 +138,10 @@ async fn the_newest_backup_is_that_of_the_latest_snapshot_even_after_the_log_wen
     assert_eq!(newest().await, next);
     let unknown = Retention { backups: vec!["absent".to_owned()], ..Retention::default() };
     let catalog = f.repository.catalog().await.unwrap();
-    assert_eq!(unknown.select(&f.repository, &catalog).unwrap_err().kind, ErrorKind::NotFound);
+    assert_eq!(
+        unknown.select(&f.repository, None, &catalog).await.unwrap_err().kind,
+        ErrorKind::NotFound
+    );
 }
 
 #[tokio::test]

@@ -3,8 +3,11 @@
 use proptest::prelude::*;
 use tidewater_proto::rpc::{KeepRules, PolicySettings, ProtectionPolicy};
 
-use super::manifest;
-use crate::{Backup, Catalog, PolicyMark, PolicyRetention, Retention, repository::pending_path};
+use super::{Fixture, QUIET, device, manifest};
+use crate::{
+    Backup, Base, Catalog, ErrorKind, Manifest, PolicyMark, PolicyRetention, Retention, prune,
+    repository::{manifest_path, pending_path},
+};
 
 const HOUR_MS: u64 = 3_600_000;
 const NOW_MS: u64 = 1_000 * HOUR_MS;
@@ -54,20 +57,25 @@ fn each_period_keeps_a_complete_group() {
     assert!(retention(TWO_DAYS, &[1]).select_at(&all, NOW_MS).is_empty(), "volume 2 has left");
 }
 
-#[test]
-fn an_older_release_is_reported_until_it_stops_or_is_upgraded() {
-    let plain = |knows_policies, created_ms| {
-        let mut backup = backup(1, 1);
-        backup.manifest.source.policy = None;
-        backup.manifest.knows_policies = knows_policies;
-        backup.manifest.created_ms = created_ms;
-        backup
-    };
-    let warns = |backups| retention(TWO_DAYS, &[1]).older_pruner(&catalog(backups)).is_some();
-    let now_ms = crate::now_ms();
-    assert!(warns(vec![plain(false, now_ms), backup(1, 2)]));
-    assert!(!warns(vec![plain(false, now_ms), plain(true, now_ms)]));
-    assert!(!warns(vec![plain(false, 0)]));
+#[tokio::test]
+async fn the_fence_is_hidden_here_and_stops_a_prune_that_takes_it_for_a_backup() {
+    let f = Fixture::new().await;
+    let backup = f.create(&device(&[(0, 1)]).await, Base::Objects).await;
+    for _ in 0..2 {
+        f.repository.fence_older_pruners().await.unwrap();
+    }
+    assert_eq!(f.prune(&[], false).await.unwrap().kept_backups, 1);
+    let mut catalog = f.repository.catalog().await.unwrap();
+    assert!(catalog.damaged.is_empty() && catalog.paths.len() == 2, "{catalog:?}");
+
+    let id = catalog.ids(".json").next().unwrap().to_owned();
+    let stored = std::fs::read(f.directory.path().join(manifest_path(&id))).unwrap();
+    let manifest = Manifest::decode(&f.repository.cipher, &id, &stored).unwrap();
+    catalog.backups.push(Backup { id, manifest });
+    let strictest = Retention { keep_last: Some(1), ..Retention::default() };
+    assert!(strictest.select_at(&catalog, crate::now_ms(), &[].into()).is_empty());
+    let refused = prune(&f.repository, None, catalog, vec![backup.id], QUIET).await.unwrap_err();
+    assert_eq!(refused.kind, ErrorKind::Damaged);
 }
 
 proptest! {
@@ -91,7 +99,7 @@ proptest! {
             prop_assert!(own.iter().any(|backup| backup.id == id));
         }
         let plain = Retention { keep_last: Some(1), ..Retention::default() };
-        for id in plain.select_at(&all, NOW_MS) {
+        for id in plain.select_at(&all, NOW_MS, &[].into()) {
             prop_assert!(all.of_policy(None).any(|backup| backup.id == id));
         }
     }
