@@ -565,7 +565,7 @@ findings! {
         remedy: "Publish the revocation list with `tidewater cert publish`. Upgrade a process that does not fetch it, \
                  or copy the list to its TLS directory.",
     }
-    /// A volume is partly rolled back and cannot be attached.
+    /// A volume is partly rolled back and cannot be attached, or restored metadata shows a rollback in progress.
     RollbackUnfinished = "ROLLBACK_UNFINISHED" {
         severity: Error,
         subject: Volume,

@@ -145,6 +145,7 @@ fn abandoned(state: &State, unclaimed: &mut BTreeMap<VolumeId, Millis>, now: Mil
     unclaimed.retain(|volume, _| state.jobs.rows.get(volume).is_some_and(|r| r.session.is_none()));
     let rows = state.jobs.rows.iter().filter(|&(&volume, row)| match row.session {
         Some(_) => state.is_abandoned(row),
+        None if state.jobs.unverified_rollback(volume).is_some() => false,
         None => now >= *unclaimed.entry(volume).or_insert(now) + CLAIM_TIMEOUT,
     });
     rows.map(|(&volume, row)| Op::Abandon { volume, session: row.session }).collect()

@@ -153,6 +153,10 @@ async fn begin_job(
     let op = if snapshot.is_empty() {
         Op::BeginFlatten { session, plan }
     } else {
+        let is_repeated = consensus.view().state.jobs.unverified_rollback(id).is_some();
+        if is_repeated {
+            run(consensus, Op::Cancel { volume: id, force: false }).await?;
+        }
         Op::BeginRollback { session, snapshot, wants_undo: !no_undo, plan }
     };
     run(consensus, op).await

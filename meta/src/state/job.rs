@@ -21,7 +21,8 @@ tables! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobRow {
     pub(crate) task: Task,
-    /// The attachment of the client that runs the job. An import has none until its first report.
+    /// The attachment of the client that runs the job. An import has none until its first report, and a rollback
+    /// has none if it is [unverified](Tables::unverified_rollback).
     pub(crate) session: Option<SessionId>,
     pub(crate) started_ms: u64,
     pub(crate) done_bytes: u64,
@@ -131,6 +132,17 @@ impl Tables {
         let row = self.rows.get(&volume)?;
         let is_wanted = matches!(row.task, Task::PrepareRollback { wants_undo: true, .. });
         row.session.filter(|_| is_wanted).map(|session| format!("before-rollback-{}", session.0))
+    }
+
+    /// The target of a rollback that restored metadata found in progress, and that may or may not have finished since.
+    /// Its row is that of a preparation without a session, so it holds no lock, and cancelling it changes no data.
+    pub(crate) fn unverified_rollback(&self, volume: VolumeId) -> Option<u64> {
+        match self.rows.get(&volume)? {
+            JobRow { task: Task::PrepareRollback { snapshot, .. }, session: None, .. } => {
+                Some(*snapshot)
+            }
+            _ => None,
+        }
     }
 
     /// The id of the snapshot that undoes the unfinished rollback of `volume`.

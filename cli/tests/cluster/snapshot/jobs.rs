@@ -123,6 +123,39 @@ fn running_or_interrupted_rollback_is_undone_or_resumed() {
 }
 
 #[test]
+fn metadata_restore_reports_a_half_finished_rollback_until_it_is_cancelled_or_repeated() {
+    let mut cluster = one_server(1_024);
+    let (old, new) = diverged(&cluster);
+    interrupt_rollback(&mut cluster, true);
+    ok(&cluster, &format!("cluster backup {}/backup", cluster.directory().display()));
+    cluster.kill(Daemon::Meta(0)).unwrap();
+    let shell = Shell::new(cluster.directory());
+    let restore = |cluster: &mut Cluster, id: u64| {
+        let node = format!("--id {id} --data-dir m{id} --listen {}", cluster.endpoints()[0]);
+        shell.run(&format!("tidewater meta restore --backup backup --servers 1 {node}"));
+        let meta = shell.start(&format!("tidewater meta run {node} --metrics-listen 127.0.0.1:0"));
+        await_finding(cluster, "ROLLBACK_UNFINISHED", true);
+        meta
+    };
+
+    let meta = restore(&mut cluster, 11);
+    let mixed = contents(&cluster, "v");
+    assert!(mixed != old && mixed != new);
+    let mut writer = Writer::open(&cluster, "v", mixed);
+    writer.write(&cluster, 0, BLOCK);
+    let later = writer.close(&cluster);
+    ok(&cluster, "job cancel rollback-v1");
+    await_finding(&mut cluster, "ROLLBACK_UNFINISHED", false);
+    assert_contents(&cluster, "v", &later);
+    drop(meta);
+
+    let _meta = restore(&mut cluster, 12);
+    ok(&cluster, "snapshot rollback v@s --confirm v");
+    await_finding(&mut cluster, "ROLLBACK_UNFINISHED", false);
+    assert_contents(&cluster, "v", &old);
+}
+
+#[test]
 fn rollback_that_does_not_fit_is_refused_and_cancelling_one_without_undo_needs_force() {
     let mut cluster = one_server(140);
     let (old, new) = diverged(&cluster);

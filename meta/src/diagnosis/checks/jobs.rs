@@ -3,7 +3,7 @@
 use crate::{
     diagnosis::Problem,
     schedule::jobs::{Job, Status},
-    state::State,
+    state::{State, snapshot::SnapshotKey},
 };
 
 pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
@@ -18,6 +18,17 @@ pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
 pub(crate) fn unfinished_rollbacks(state: &State, jobs: &[Job]) -> Vec<Problem> {
     let interrupted = jobs.iter().filter(|job| job.status == Status::Interrupted);
     let problems = interrupted.map(|Job { id, subject, volume, .. }| {
+        if let Some(volume) = *volume
+            && let Some(target) = state.jobs.unverified_rollback(volume)
+        {
+            let label = state.snapshot_label(SnapshotKey { volume, id: target });
+            let message = format!(
+                "the restored metadata shows a rollback in progress, so the volume may be partly rolled back; if \
+                 the rollback never finished, run `tidewater snapshot rollback {label}`; otherwise keep the \
+                 volume as it is with `tidewater job cancel {id}`"
+            );
+            return (subject.clone(), message);
+        }
         let can_undo = volume.is_some_and(|id| state.jobs.undo(id).is_some());
         let undo = if can_undo {
             format!(", or undo it with `tidewater job cancel {id}`")

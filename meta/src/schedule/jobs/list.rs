@@ -54,7 +54,11 @@ impl Sources<'_> {
         let rows = state.jobs.rows.iter().filter(|&(volume, row)| {
             !state.is_abandoned(row) && !state.snapshots.rollbacks.contains(volume)
         });
-        let mut jobs: Vec<_> = rows.map(|(&volume, row)| self.client_job(volume, row)).collect();
+        let describe = |(&volume, row)| match state.jobs.unverified_rollback(volume) {
+            Some(id) => self.unverified_rollback(SnapshotKey { volume, id }),
+            None => Some(self.client_job(volume, row)),
+        };
+        let mut jobs: Vec<_> = rows.filter_map(describe).collect();
         jobs.extend(state.snapshots.rollbacks.iter().filter_map(|(&id, _)| self.rollback(id)));
         jobs.extend(self.coding_jobs());
         jobs.extend(state.migrations.running.iter().map(|(_, row)| self.migration(row)));
@@ -100,6 +104,17 @@ impl Sources<'_> {
             started_ms: Some(row.started_ms),
             ..self.of_volume(id, volume, remaining, "bytes")
         }
+    }
+
+    fn unverified_rollback(&self, target: SnapshotKey) -> Option<Job> {
+        let volume = target.volume;
+        self.state.volumes.get(&volume).filter(|row| row.trashed.is_none())?;
+        let label = self.state.snapshot_label(target);
+        Some(Job {
+            status: Status::Interrupted,
+            detail: format!("to {label}; it may have finished after the metadata backup"),
+            ..self.of_volume(JobId::Rollback(volume), volume, 0, "bytes")
+        })
     }
 
     /// A rollback that holds its volume's lock. One that an older client began has no job row.

@@ -83,8 +83,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     keep_trash(state);
     super::snapshot::begin_restore(state);
     super::standby::begin_restore(state);
-    // An import may have finished since the backup, so cleaning up its job would destroy data.
-    state.jobs.rows.clear();
+    super::job::begin_restore(state);
     // Any token may have been used or deleted since.
     state.security.join.tokens.clear();
     super::failover::restored(state);

@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{Step, attachments, erasure::cancel, events::Note, quota, snapshot::rollback, volumes};
@@ -34,6 +36,27 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Cancel { volume, force } => cancel_client_job(step, *volume, *force),
         Op::CancelEncode { volume } => cancel::encode(step, *volume),
         Op::CancelThaw { volume } => cancel::thaw(step, *volume),
+    }
+}
+
+/// Drops the jobs of a metadata backup. Each may have finished since, so cleaning up an import, or resuming or undoing
+/// a rollback, could destroy later writes. A rollback is unlocked, and stays listed as unverified.
+pub(super) fn begin_restore(state: &mut State) {
+    let mut targets = BTreeMap::new();
+    for (&volume, row) in state.jobs.rows.iter() {
+        // A prepared rollback may have begun to write after the backup.
+        if let Task::PrepareRollback { snapshot, .. } = row.task {
+            targets.insert(volume, snapshot);
+        }
+    }
+    targets.extend(state.snapshots.rollbacks.iter().map(|(&volume, lock)| (volume, lock.snapshot)));
+    state.snapshots.rollbacks.clear();
+    state.jobs.rows.clear();
+    for (volume, snapshot) in targets {
+        let task = Task::PrepareRollback { snapshot, wants_undo: false };
+        let row =
+            JobRow { task, session: None, started_ms: 0, done_bytes: 0, plan: Plan::default() };
+        state.jobs.rows.insert(volume, row);
     }
 }
 

@@ -215,6 +215,30 @@ fn metadata_restore_forgets_imports_that_may_have_finished() {
 }
 
 #[test]
+fn metadata_restore_unlocks_a_rollback_and_keeps_its_snapshots_and_its_job() {
+    for is_locked in [false, true] {
+        let mut world = World::with_snapshot();
+        let (session, undo) = world.prepared();
+        if is_locked {
+            world.job(Op::LockRollback { session }).unwrap();
+        }
+        let (target, _) = world.state.snapshot_named("v", "s").unwrap();
+        // The second restore is that of a backup of the restored cluster.
+        for _ in 0..2 {
+            restore::begin(&mut world.state, 1, 0);
+            world.state.recovery.restore.clear();
+            assert_eq!(world.state.jobs.unverified_rollback(VOLUME), Some(target.id));
+        }
+        assert!(world.state.needed_snapshots().contains(&target));
+        let writer = world.open("v").unwrap();
+        world.job(Op::Cancel { volume: VOLUME, force: false }).unwrap();
+        assert_eq!(world.state.jobs.rows.len(), 0);
+        assert!(world.state.attachments.contains(&writer));
+        assert_eq!(world.snapshot_names(), ["s", &undo]);
+    }
+}
+
+#[test]
 fn cancelled_orders_keep_built_bases_and_give_up_the_others() {
     let states = |world: &World| {
         let coding = world.record(0).coding;

@@ -12,8 +12,7 @@ use crate::state::{
     snapshot::{CloneRow, Ranges, SnapshotKey, SnapshotRow, TableReport},
 };
 
-/// Drops the operations that were in progress when a backup was taken. They have probably ended since, and
-/// resuming a rollback would destroy later writes. A cut that reached its segments is recovered from them.
+/// Drops the cuts that were in progress when a backup was taken. One that reached its segments is recovered from them.
 pub(in crate::state::apply) fn begin_restore(state: &mut State) {
     let tables = &mut state.snapshots;
     for (id, cut) in tables.cuts.iter().map(|(&id, cut)| (id, cut.clone())).collect::<Vec<_>>() {
@@ -22,7 +21,6 @@ pub(in crate::state::apply) fn begin_restore(state: &mut State) {
             tables.rows.remove(&SnapshotKey { volume, id });
         }
     }
-    tables.rollbacks.clear();
     for (volume, row) in tables.clones.iter().map(|(&id, &row)| (id, row)).collect::<Vec<_>>() {
         tables.clones.insert(volume, CloneRow { restored: true, ..row });
     }
