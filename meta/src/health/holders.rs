@@ -92,9 +92,13 @@ impl Holders {
 
     /// Like [`age`](Self::age), but counts only the time in which this leader could have heard a heartbeat.
     pub(crate) fn silence(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
+        self.age(term, row, now).map(|age| age.min(self.listened(now)))
+    }
+
+    /// For how long this node has led without a stall.
+    pub(crate) fn listened(&self, now: Millis) -> Millis {
         let is_listening = now.saturating_sub(self.reviewed) <= STALL;
-        let listened = if is_listening { now.saturating_sub(self.listening_since) } else { 0 };
-        self.age(term, row, now).map(|age| age.min(listened))
+        if is_listening { now.saturating_sub(self.listening_since) } else { 0 }
     }
 
     /// The volume's name and a message for each session that has lost writes.
@@ -184,6 +188,7 @@ impl Holders {
             let is_abandoned = self.silent_for(used, now) >= EXPIRE_AFTER
                 && readers().all(|reader| reader.liveness == Liveness::Expiring)
                 && !tables.clones.iter().any(|(_, clone)| clone.parent == key)
+                && state.template_anchor(key.volume) != Some(key)
                 && tables.rollbacks.get(&key.volume).is_none_or(|row| row.snapshot != key.id);
             let volume = state.volumes.get(&key.volume).filter(|row| row.trashed.is_none());
             if let Some(volume) = volume.filter(|_| is_abandoned) {

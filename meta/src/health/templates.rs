@@ -18,7 +18,9 @@ pub(crate) fn unused(state: &State) -> Vec<Command> {
         return Vec::new();
     }
     let is_idle = |id: VolumeId| {
-        state.attachments_of(id).next().is_none() && state.failover.owner(id).is_none()
+        state.attachments_of(id).next().is_none()
+            && state.failover.owner(id).is_none()
+            && state.template_anchor(id).is_none()
     };
     let needed: LazyCell<BTreeSet<_>, _> = LazyCell::new(|| {
         let clones = state.snapshots.clones.iter().map(|(&id, _)| id);

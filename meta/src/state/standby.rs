@@ -8,9 +8,17 @@ use tidewater_proto::{
     feature_level,
     ids::{SessionId, VolumeId},
     rpc,
+    template::former_name,
 };
 
-use super::{State, command::CreateVolume, job::Plan, keys, snapshot::SnapshotKey, table::tables};
+use super::{
+    State,
+    command::CreateVolume,
+    job::Plan,
+    keys,
+    snapshot::{SnapshotKey, SnapshotRow},
+    table::tables,
+};
 
 /// Names the snapshot that a standby holds at present. The snapshot's own name adds a number.
 pub(crate) const SNAPSHOT_ALIAS: &str = "standby";
@@ -122,6 +130,13 @@ impl Op {
     }
 }
 
+impl SnapshotRow {
+    /// Whether the snapshot held a standby's backup until an update or a promotion.
+    pub(crate) fn is_former_backup(&self) -> bool {
+        self.temporary && self.name.starts_with(SNAPSHOT_ALIAS)
+    }
+}
+
 impl State {
     /// The row of a standby that has not been promoted.
     pub(crate) fn standby(&self, volume: VolumeId) -> Option<&StandbyRow> {
@@ -140,6 +155,16 @@ impl State {
     /// The snapshot in which a standby holds its backup.
     pub(crate) fn held_snapshot(&self, volume: VolumeId) -> Option<SnapshotKey> {
         Some(SnapshotKey { volume, id: self.standby(volume)?.held.as_ref()?.snapshot })
+    }
+
+    /// The snapshot that keeps a template out of the trash, if a promotion retired the template and it has other
+    /// snapshots. This last snapshot of the former standby is the only record that no operator retired it.
+    pub(crate) fn template_anchor(&self, volume: VolumeId) -> Option<SnapshotKey> {
+        let row = self.volumes.get(&volume).filter(|row| row.trashed.is_none())?;
+        former_name(&row.name, volume)?;
+        self.snapshots.of(volume).find(|(_, row)| !row.temporary)?;
+        let held = self.snapshots.of(volume).filter(|(_, row)| row.is_former_backup());
+        held.last().map(|(key, _)| key)
     }
 
     /// `volumes`, and the volumes outside the trash that were last committed together with one of them.

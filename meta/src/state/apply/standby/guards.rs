@@ -2,6 +2,7 @@
 //! Keeps other commands from changing a standby, or from seeing a partly applied backup (INV-STANDBY).
 
 use tidewater_proto::{
+    feature_level::RELEASE_0_5,
     gate_lease::PROBE_SUFFIX,
     ids::{SessionId, VolumeId},
 };
@@ -12,7 +13,7 @@ use crate::state::{
     command::Attach,
     outcome::Rejected,
     rows::{AttachMode, AttachmentRow},
-    snapshot::SnapshotKey,
+    snapshot::{SnapshotKey, SnapshotRow},
     standby::{Phase, Role, SNAPSHOT_ALIAS, StandbyRow},
 };
 
@@ -118,6 +119,13 @@ pub(crate) fn check_snapshot(
 }
 
 pub(crate) fn check_not_held(state: &State, key: SnapshotKey) -> Result<(), Rejected> {
+    if state.feature_level() >= RELEASE_0_5 && state.template_anchor(key.volume) == Some(key) {
+        return Err(Rejected::conflict(format!(
+            "snapshot {:?} keeps its volume's other snapshots out of the trash; delete those first, or the \
+             entire volume",
+            state.snapshot_label(key)
+        )));
+    }
     if state.held_snapshot(key.volume) != Some(key) {
         return Ok(());
     }
@@ -131,5 +139,5 @@ pub(crate) fn check_not_held(state: &State, key: SnapshotKey) -> Result<(), Reje
 pub(crate) fn is_superseded(state: &State, reader: &AttachmentRow) -> bool {
     let row = state.snapshots.rows.get(&SnapshotKey { volume: reader.volume, id: reader.snapshot });
     state.policies.standbys.rows.contains(&reader.volume)
-        && row.is_some_and(|row| row.temporary && row.name.starts_with(SNAPSHOT_ALIAS))
+        && row.is_some_and(SnapshotRow::is_former_backup)
 }

@@ -264,6 +264,40 @@ fn promotion_during_an_update_keeps_the_backup_and_the_settings_despite_a_quota(
 }
 
 #[test]
+fn template_of_a_promotion_stays_until_its_earlier_snapshots_are_deleted() {
+    let mut site = Site::new();
+    let old = site.id("a");
+    site.run(snapshot_op("a", "monday".into())).unwrap();
+    site.run(Command::Snapshot(SnapshotOp::Finish { id: site.world.revision })).unwrap();
+    site.begin("a", Role::Follow, 2).unwrap();
+    site.run(promote_op(&["a"], false)).unwrap();
+    let Ok(Applied::Session(session)) = site.run(attach_op("a", AttachMode::ReadOnly, None)) else {
+        panic!("the promoted volume cannot be attached");
+    };
+    site.run(Command::Snapshot(SnapshotOp::FinishFlatten { session })).unwrap();
+    site.run(Command::Detach { session, force: false }).unwrap();
+
+    let mut holders = crate::health::holders::Holders::default();
+    for second in 0..60 {
+        assert_eq!(holders.review(&site.world.state, 1, second * 1_000).commands, []);
+    }
+    let template = site.world.state.volume_name(old).to_owned();
+    let anchor = site.world.state.template_anchor(old).unwrap();
+    let anchor = site.world.state.snapshots.rows.get(&anchor).unwrap().name.clone();
+    let delete = |name| {
+        Command::Snapshot(SnapshotOp::Delete {
+            volume: template.clone(),
+            name,
+            actor: String::new(),
+        })
+    };
+    site.refuses(delete(anchor), "out of the trash");
+    site.run(delete("monday".into())).unwrap();
+    site.run(holders.review(&site.world.state, 1, 60_000).commands.remove(0)).unwrap();
+    assert!(site.world.state.index.trashed.contains(&old));
+}
+
+#[test]
 fn group_advances_together_and_a_member_from_the_trash_is_not_mixed_in() {
     let mut site = Site::new();
     assert!(site.update(&["a"], 2).unwrap_err().to_string().contains("same group"));
