@@ -14,6 +14,7 @@ use std::{
 use openraft::{impls::leader_id_std::LeaderId, vote::RaftLeaderId as _};
 use rocksdb::{WriteBatch, checkpoint::Checkpoint};
 use tidewater_proto::{
+    feature_level::SUPPORTED,
     ids::{
         Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token,
         VolumeId,
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::state::{
     State,
-    rows::{ClusterRow, Counters, ServerRow, Topology, VolumeRow},
+    rows::{ClusterRow, Counters, LevelRow, ServerRow, Topology, VolumeRow},
     table::Single,
 };
 
@@ -170,6 +171,9 @@ fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
         created_ms: remains.now_ms,
     };
     state.header.cluster.insert(Single, cluster);
+    // At a lower level the cluster would ignore the reports of snapshots and parents, and clones would read zeros.
+    state.header.level.insert(Single, LevelRow { level: SUPPORTED, upgraded: true });
+    state.header.level_guard.insert(Single, SUPPORTED);
     state.header.counters.insert(Single, counters(remains));
     for (&id, store) in &remains.servers {
         state.servers.insert(id, server(id, store));
