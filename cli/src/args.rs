@@ -329,7 +329,9 @@ fn run(args: Args) -> Result<(), Failure> {
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
-        Noun::Cert(verb) => cert::run(output(&global), verb, &global.endpoint, global.timeout.0),
+        Noun::Cert(verb) => {
+            cert::run(output(&global), verb, &global.endpoint, global.timeout.0, global.yes)
+        }
         Noun::Vm(vm::Verb::Hook(args)) => vm::hook::run(&args, &global.endpoint, global.timeout.0),
         Noun::Vm(vm::Verb::Socket(args)) => {
             vm::socket::run(output(&global), args, global.timeout.0)

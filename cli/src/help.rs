@@ -37,7 +37,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("up", "--dir tidewater-data"),
     ("setup", "--disk /srv/nvme0 --disk /srv/disk1:hdd"),
     ("join", "--disk /srv/nvme0"),
-    ("policy create", "standard --prefix prod/ --every 1h --keep-hourly 24 --keep-daily 14"),
+    ("policy create", "standard --prefix prod/ --every 15m"),
     ("policy set", "standard --keep-daily 7 --dry-run"),
     ("status", "--endpoint node1:7400,node2:7400"),
     ("volume create", "disk --size 10GiB"),

@@ -42,6 +42,9 @@ pub enum Mode {
 pub struct Open {
     pub(crate) mode: Mode,
     pub(crate) snapshot: String,
+    /// The ids that the volume and the named snapshot must have, or 0.
+    pub(crate) volume_id: u64,
+    pub(crate) snapshot_id: u64,
     pub(crate) excludes_writers: bool,
     pub(crate) expiring: bool,
     pub(crate) intent: Intent,
@@ -137,6 +140,8 @@ impl Open {
         Self {
             mode,
             snapshot: String::new(),
+            volume_id: 0,
+            snapshot_id: 0,
             excludes_writers: false,
             expiring: false,
             intent: Intent::New,
@@ -228,6 +233,8 @@ impl Open {
         Self {
             mode: Mode::ReadOnly,
             snapshot: snapshot.to_owned(),
+            volume_id: 0,
+            snapshot_id: 0,
             // Request ids, rollbacks and standby roles belong to the clone's own attachment.
             intent: match &self.intent {
                 intent @ Intent::Continue { .. } => intent.clone(),
@@ -455,6 +462,8 @@ impl Open {
             volume: volume.to_owned(),
             mode: mode.into(),
             snapshot: self.snapshot.clone(),
+            volume_id: self.volume_id,
+            snapshot_id: self.snapshot_id,
             excludes_writers: self.excludes_writers,
             expiring: self.expiring,
             program,

@@ -45,6 +45,10 @@ reasons! {
     QuotaExceeded = "quota-exceeded",
     /// The servers cannot reserve the space that a job needs.
     NotEnoughSpace = "not-enough-space",
+    /// The name belongs to another object than the one whose id the request has.
+    OtherObject = "other-object",
+    /// The rename would end the volume's scheduled protection, or cut off a holder.
+    HarmfulRename = "harmful-rename",
     /// The volume has no such snapshot.
     UnknownSnapshot = "unknown-snapshot",
     /// No migration has this id.

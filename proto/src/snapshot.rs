@@ -188,3 +188,15 @@ impl From<&rpc::SegmentSnapshots> for SnapshotSet {
         }
     }
 }
+
+impl From<&rpc::Snapshot> for rpc::DeleteSnapshotRequest {
+    /// Deletes exactly this snapshot, even if its name passes to another.
+    fn from(snapshot: &rpc::Snapshot) -> Self {
+        Self {
+            volume: snapshot.volume.clone(),
+            name: snapshot.name.clone(),
+            volume_id: snapshot.volume_id,
+            snapshot_id: snapshot.id,
+        }
+    }
+}

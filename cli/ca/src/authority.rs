@@ -205,7 +205,8 @@ fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
     };
     let serial = hex(&certificate.serial);
     let expires = chain::date(certificate.until);
-    Certificate { name, role, volumes, programs, serial, expires, state, published: None }
+    let line = certificate.line().to_string();
+    Certificate { name, role, volumes, programs, serial, line, expires, state, published: None }
 }
 
 /// Describes a revoked certificate of which only the serial number is known.
@@ -216,6 +217,7 @@ fn describe_unrecorded(serial: &[u8]) -> Certificate {
         volumes: Vec::new(),
         programs: Vec::new(),
         serial: hex(serial),
+        line: String::new(),
         expires: String::new(),
         state: "revoked",
         published: None,
@@ -230,7 +232,8 @@ impl From<&pki::Certificate> for Certificate {
 
 impl From<rpc::IssuedCertificate> for Certificate {
     fn from(issued: rpc::IssuedCertificate) -> Self {
-        let mut described = Self { serial: issued.serial, ..describe_unrecorded(&[]) };
+        let mut described =
+            Self { serial: issued.serial, line: issued.line, ..describe_unrecorded(&[]) };
         if let Ok(identity) =
             Identity::from_uris(&issued.name, issued.uris.iter().map(String::as_str))
         {
@@ -451,6 +454,19 @@ impl Authority {
         let unrecorded = revoked.serials.keys().filter(|serial| !recorded.contains(serial));
         let described = issued.iter().map(|issued| describe(issued, &revoked));
         Ok(described.chain(unrecorded.map(|serial| describe_unrecorded(serial))).collect())
+    }
+
+    /// Whether the selection includes a server's certificate that is valid, as far as this CA knows.
+    pub fn selects_a_server(&self, selection: &Selection) -> Result<bool, Failure> {
+        let mut selected = self.list()?;
+        match selection {
+            Selection::Name(name) => selected.retain(|listed| listed.name == *name),
+            Selection::Serial(serial) => selected.retain(|listed| listed.serial == hex(serial)),
+            Selection::File(path) => {
+                selected = vec![describe(&read_certificates(path)?[0], &self.revoked()?)];
+            }
+        }
+        Ok(selected.iter().any(|own| own.role == Role::Server.name() && own.state == "valid"))
     }
 
     /// Revokes the selected certificates and returns them.

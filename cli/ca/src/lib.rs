@@ -25,6 +25,9 @@ pub struct Certificate {
     pub programs: Vec<String>,
     /// In hexadecimal.
     pub serial: String,
+    /// The line of renewals, or empty if it is unknown.
+    #[serde(skip)]
+    pub line: String,
     /// In RFC 3339; empty if the CA has no record of the certificate.
     pub expires: String,
     /// `valid`, `replaced`, `expired` or `revoked`.

@@ -60,15 +60,20 @@ impl ConfirmArgs {
 impl Context {
     /// Confirms an action that is hard to undo, either by `--yes` or at a terminal.
     pub(crate) fn confirm(&self, question: &str) -> Result<(), Failure> {
-        if self.yes {
-            return Ok(());
-        }
-        let hint = "--yes confirms without a terminal";
-        match ask(&format!("{question} [y/N] "))?.as_deref() {
-            Some("y" | "Y" | "yes") => Ok(()),
-            Some(_) => Err(declined(question, "nothing was changed")),
-            None => Err(declined(question, hint)),
-        }
+        confirm(question, self.yes)
+    }
+}
+
+/// Like [`Context::confirm`], for a command that may run without a cluster.
+pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
+    if yes {
+        return Ok(());
+    }
+    let hint = "--yes confirms without a terminal";
+    match ask(&format!("{question} [y/N] "))?.as_deref() {
+        Some("y" | "Y" | "yes") => Ok(()),
+        Some(_) => Err(declined(question, "nothing was changed")),
+        None => Err(declined(question, hint)),
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod device;
 mod erasure;
 pub(crate) mod event;
 pub(crate) mod failover;
+pub(crate) mod form;
 pub(crate) mod health;
 pub(crate) mod host;
 mod image;
@@ -44,5 +45,5 @@ mod upgrade;
 pub(crate) mod vm;
 pub(crate) mod volume;
 
-pub(crate) use context::{ConfirmArgs, Context};
+pub(crate) use context::{ConfirmArgs, Context, confirm};
 pub(crate) use host::names::{HostNames, MetaArg, ServerArg};

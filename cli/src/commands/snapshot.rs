@@ -8,9 +8,9 @@ use tidewater_client::{Kind, MetaCode, Reason, SnapshotError};
 use tidewater_proto::rpc;
 
 use crate::{
-    commands::{ConfirmArgs, Context, volume},
+    commands::{ConfirmArgs, Context, form, volume},
     failure::{Code, Failure},
-    output::{Item as _, item, time},
+    output::{item, time},
     progress::Progress,
     units::{ByteSize, Span},
 };
@@ -121,6 +121,8 @@ pub(crate) enum ScheduleVerb {
         /// Number of scheduled snapshots to retain; older ones are deleted
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=255))]
         keep: u32,
+        #[command(flatten)]
+        confirmation: ConfirmArgs,
     },
     /// List the schedules
     List,
@@ -159,10 +161,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             output.one(&SnapshotView::from(cluster.get_snapshot(snapshot.into()).await?))
         }
         Verb::Delete { snapshot, confirmation } => {
-            let found = SnapshotView::from(cluster.get_snapshot(snapshot.clone().into()).await?);
-            let question = format!("Destroy snapshot {} permanently?", found.name());
-            confirmation.confirm(&question, &snapshot.volume)?;
-            cluster.delete_snapshot(snapshot.into()).await?;
+            let found = find(context, snapshot).await?;
+            let question = format!("Destroy snapshot {}@{} permanently?", found.volume, found.name);
+            confirmation.confirm(&question, &found.volume)?;
+            cluster.delete_snapshot((&found).into()).await?;
             output.done()
         }
         Verb::Diff { snapshot: Label { volume, name }, to } => {
@@ -172,13 +174,13 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             output.list(&views.collect::<Vec<_>>())
         }
         Verb::Rollback { snapshot, no_undo, confirmation } => {
-            let found = cluster.get_snapshot(snapshot.clone().into()).await?;
-            let Label { volume, name } = snapshot;
+            let found = find(context, snapshot).await?;
+            let volume = &found.volume;
             let since = time(found.created_ms);
             let question = format!("Discard all changes to volume {volume} since {since}?");
-            confirmation.confirm(&question, &volume)?;
-            super::attach::await_release(&context.cluster, &volume, |a| a.snapshot == 0).await;
-            roll_back(context, &volume, &name, no_undo).await?;
+            confirmation.confirm(&question, volume)?;
+            super::attach::await_release(&context.cluster, volume, |a| a.snapshot == 0).await;
+            roll_back(context, &found, no_undo).await?;
             output.done()
         }
         Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size: Some(size) } => {
@@ -194,19 +196,26 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
+/// Looks up the snapshot that the user is about to confirm.
+async fn find(context: &Context, label: Label) -> Result<rpc::Snapshot, Failure> {
+    let found = context.cluster.get_snapshot(label.into()).await?;
+    form::check("volume", &found.volume, found.volume_id)?;
+    form::check("snapshot", &found.name, found.id)?;
+    Ok(found)
+}
+
 async fn roll_back(
     context: &Context,
-    volume: &str,
-    name: &str,
+    target: &rpc::Snapshot,
     no_undo: bool,
 ) -> Result<(), Failure> {
     crate::interrupt::set_notice(super::job::UNFINISHED_NOTICE);
     let progress = Progress::start("rolling back");
     let show = |done, total| progress.set_part(done, total);
     if no_undo {
-        return Ok(context.cluster.roll_back_volume_without_undo(volume, name, show).await?);
+        return Ok(context.cluster.roll_back_to(target, false, show).await?);
     }
-    context.cluster.roll_back_volume(volume, name, show).await.map_err(|error| match &error {
+    context.cluster.roll_back_to(target, true, show).await.map_err(|error| match &error {
         SnapshotError::Meta(refusal)
             if refusal.code == MetaCode::NoRoom || refusal.reason() == Reason::NotEnoughSpace =>
         {
@@ -230,33 +239,53 @@ pub(super) async fn flatten(context: &Context, name: &str) -> Result<(), Failure
 
 async fn schedule(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> {
     match verb {
-        ScheduleVerb::Set { volume, every, keep } => {
+        ScheduleVerb::Set { volume, every, keep, confirmation } => {
+            let volume_id = volume::get(context, &volume).await?.id;
             // An interval of 0 would remove the schedule.
             let every_ms = (every.0.as_millis() as u64).max(1);
-            let schedule = rpc::SnapshotSchedule { volume, every_ms, keep };
-            let earlier = context.cluster.list_snapshot_schedules(rpc::Empty {}).await?.schedules;
-            context.cluster.set_snapshot_schedule(schedule.clone()).await?;
-            if let Some(old) =
-                earlier.iter().find(|old| old.volume == schedule.volume && **old != schedule)
-            {
-                let every = Span(Duration::from_millis(old.every_ms));
-                eprintln!(
-                    "warning: this replaces the schedule `--every {every} --keep {}`; for several, use `tidewater policy`",
-                    old.keep
-                );
-            }
-            context.output.one(&ScheduleView::from(schedule))
+            let schedule = rpc::SnapshotSchedule { volume, every_ms, keep, volume_id };
+            set_schedule(context, schedule, &confirmation).await
         }
         ScheduleVerb::List => {
             let schedules = context.cluster.list_snapshot_schedules(rpc::Empty {}).await?.schedules;
             context.output.list(&schedules.into_iter().map(ScheduleView::from).collect::<Vec<_>>())
         }
         ScheduleVerb::Remove { volume } => {
-            let schedule = rpc::SnapshotSchedule { volume, every_ms: 0, keep: 0 };
+            let schedule = rpc::SnapshotSchedule { volume, ..Default::default() };
             context.cluster.set_snapshot_schedule(schedule).await?;
             context.output.done()
         }
     }
+}
+
+async fn set_schedule(
+    context: &Context,
+    schedule: rpc::SnapshotSchedule,
+    confirmation: &ConfirmArgs,
+) -> Result<(), Failure> {
+    let cluster = &context.cluster;
+    let rpc::SnapshotSchedule { volume, keep, .. } = &schedule;
+    let schedules = cluster.list_snapshot_schedules(rpc::Empty {}).await?.schedules;
+    let old = schedules.iter().find(|old| old.volume == *volume);
+    let listed =
+        cluster.list_snapshots(rpc::ListSnapshotsRequest { volume: volume.clone() }).await?;
+    let own = listed.snapshots.iter().filter(|own| own.scheduled && own.policy_id == 0);
+    let excess = own.count().saturating_sub(*keep as usize);
+    if excess > 0 && old.is_none_or(|old| old.keep > *keep) {
+        let question = format!(
+            "This schedule deletes the oldest scheduled snapshots of {volume} ({excess} in all). Set it?"
+        );
+        confirmation.confirm(&question, volume)?;
+    }
+    cluster.set_snapshot_schedule(schedule.clone()).await?;
+    if let Some(old) = old.filter(|old| old.every_ms != schedule.every_ms || old.keep != *keep) {
+        let every = Span(Duration::from_millis(old.every_ms));
+        eprintln!(
+            "note: this replaces the schedule `--every {every} --keep {}`; for several, use `tidewater policy`",
+            old.keep
+        );
+    }
+    context.output.one(&ScheduleView::from(schedule))
 }
 
 fn list(context: &Context, reply: rpc::ListSnapshotsReply) -> Result<(), Failure> {
@@ -329,7 +358,7 @@ struct ScheduleView {
 }
 
 impl From<rpc::SnapshotSchedule> for ScheduleView {
-    fn from(rpc::SnapshotSchedule { volume, every_ms, keep }: rpc::SnapshotSchedule) -> Self {
+    fn from(rpc::SnapshotSchedule { volume, every_ms, keep, .. }: rpc::SnapshotSchedule) -> Self {
         Self { volume, every_ms, keep }
     }
 }

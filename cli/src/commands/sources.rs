@@ -92,9 +92,9 @@ impl Sources {
                 eprintln!("warning: {error}");
             }
         }
-        for rpc::Snapshot { volume, name, .. } in temporary {
-            let label = format!("{volume}@{name}");
-            if let Err(error) = cluster.delete_snapshot(rpc::SnapshotRequest { volume, name }).await
+        for snapshot in &temporary {
+            let label = format!("{}@{}", snapshot.volume, snapshot.name);
+            if let Err(error) = cluster.delete_snapshot(snapshot.into()).await
                 && error.code != MetaCode::NotFound
             {
                 eprintln!("warning: the temporary snapshot {label} remains: {error}");

@@ -1,5 +1,6 @@
 //! `volume retire`. The meta leader deletes the volume later.
 
+use tidewater_client::Reason;
 use tidewater_proto::{
     feature_level::RELEASE_0_2,
     ids::VolumeId,
@@ -9,6 +10,8 @@ use tidewater_proto::{
 
 use super::{Context, volume};
 use crate::failure::{Code, Failure};
+
+const STOP_HOLDER: &str = "stop the holder; `tidewater attach list` shows its host";
 
 pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failure> {
     let cluster = &context.cluster;
@@ -30,14 +33,19 @@ pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failur
     }
     if let Some(holder) = row.attachments.iter().find(|holder| holder.snapshot == 0) {
         let message = format!("volume {name:?} is attached by program {:?}", holder.program);
-        return Err(Failure::new(Code::Conflict, message)
-            .hint("stop the holder; `tidewater attach list` shows its host"));
+        return Err(Failure::new(Code::Conflict, message).hint(STOP_HOLDER));
     }
     context.confirm(&format!(
         "Retire volume {name}, and move it to the trash with its snapshots once it has no clones?"
     ))?;
     let to = retired_name(&name, VolumeId(row.id));
-    volume::show(context, &cluster.rename_volume(rpc::RenameVolumeRequest { name, to }).await?)
+    let request = rpc::RenameVolumeRequest { name, to, volume_id: row.id, force: false };
+    match cluster.rename_volume(request).await {
+        Err(error) if error.reason() == Reason::HarmfulRename => {
+            Err(Failure::from(error).hint(STOP_HOLDER))
+        }
+        retired => volume::show(context, &retired?),
+    }
 }
 
 /// The default name of a volume that leaves the trash. Under its retired name, it would be deleted again.

@@ -1,6 +1,7 @@
 //! `tidewater volume`: volumes, their map and the trash.
 
 mod key;
+mod rename;
 mod usage;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -136,14 +137,7 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Rename a volume
-    Rename {
-        /// Volume name
-        name: String,
-        /// New name
-        to: String,
-        #[command(flatten)]
-        confirmation: ConfirmArgs,
-    },
+    Rename(rename::Args),
     /// Move a volume to the trash
     Delete {
         /// Volume name
@@ -265,31 +259,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Device(verb) => super::device::run(context, verb).await,
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
         Verb::Resize { name, size } => resize(context, name, size).await,
-        Verb::Rename { name, to, confirmation } => {
-            let policies = super::policy::covering(&context.cluster, &name).await;
-            let resumed = super::policy::resumed_by_rename(&context.cluster, &name, &to).await?;
-            if let Some(policy) = resumed.difference(&policies).next() {
-                let question = format!(
-                    "Policy {policy} will cover the volume again, and expire its older copies by the current rules. Rename {name}?"
-                );
-                confirmation.confirm(&question, &name)?;
-            }
-            let request = rpc::RenameVolumeRequest { name, to };
-            let renamed = context.cluster.rename_volume(request).await?;
-            for policy in
-                &policies - &super::policy::covering(&context.cluster, &renamed.name).await
-            {
-                eprintln!(
-                    "warning: policy {policy:?} no longer covers the volume; see `tidewater policy add`"
-                );
-            }
-            if !renamed.attachments.is_empty() {
-                eprintln!(
-                    "warning: the volume is attached; a gateway's client that reconnects under the old name loses its disk"
-                );
-            }
-            show(context, &renamed)
-        }
+        Verb::Rename(args) => rename::run(context, args).await,
         Verb::Delete { name, keep } => delete(context, name, keep).await,
         Verb::Key(verb) => Box::pin(key::run(context, verb)).await,
         Verb::Du { name } => usage::show(context, &name).await,
@@ -461,13 +431,15 @@ async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failu
         ));
     }
     let volume = get(context, &name).await?;
+    super::form::check("volume", &name, volume.id)?;
     context.confirm(&format!(
         "Move volume {name} ({}, {}) to the trash for {keep}?",
         ByteSize(volume.size_bytes),
         counted(volume.segments, "placed segment")
     ))?;
     super::attach::await_release(&context.cluster, &name, |_| true).await;
-    let request = rpc::DeleteVolumeRequest { name, keep_seconds: keep.0.as_secs() };
+    let request =
+        rpc::DeleteVolumeRequest { name, keep_seconds: keep.0.as_secs(), volume_id: volume.id };
     show(context, &context.cluster.delete_volume(request).await?)
 }
 

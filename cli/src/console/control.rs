@@ -101,11 +101,12 @@ async fn start(
     let login = control.logins.of(&headers)?;
     let values: Values = parse(&body)?;
     let action = actions::named(&action)?;
-    let line = CommandLine::checked(action, &values)?;
+    let mut line = CommandLine::checked(action, &values)?;
     if let Some(address) = &line.repository {
         control.api.repositories.check(control.api.cluster(), address).await?;
     }
     targets::check(control.api.cluster(), action, &values, &expected).await?;
+    line.ids = expected;
     let run = control.runs.start(&login, &line).await?;
     Ok(success(&json!({ "run": run, "command": line.to_string() })))
 }

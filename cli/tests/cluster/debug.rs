@@ -253,13 +253,13 @@ fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_direct
         let raised = now.epoch > before.epoch && now.token > before.token;
         assert!(raised && now.replicas == 3, "{before:?} became {now:?}");
     }
-    let name = format!("recovered-v{}", scene.volume);
-    let gateway = scene.cluster.add_gateway(&[ExportSpec::exclusive(&name)]).expect("a gateway");
+    shell.run(&commands.next().expect("rename"));
+    let name = "prod/db-01";
+    let gateway = scene.cluster.add_gateway(&[ExportSpec::exclusive(name)]).expect("a gateway");
     let address = scene.cluster.address(gateway);
-    let mut nbd = NbdClient::connect(address, &name, IO_LIMIT).expect("accepts");
+    let mut nbd = NbdClient::connect(address, name, IO_LIMIT).expect("accepts");
     check(&mut nbd);
     nbd.write(0, &chunk(0), true).expect("written");
     check(&mut nbd);
-    shell.run(&commands.next().expect("rename"));
     assert_eq!(commands.next(), None);
 }

@@ -105,7 +105,7 @@ fn a_leader_deposed_during_a_stall_refuses_or_returns_the_newer_state() {
         let (leader, channel) = await_answering_leader(&mut cluster, &runtime, &old);
         cluster.pause(leader).expect("paused");
         let control = await_successor(&mut cluster, leader);
-        let rename = rpc::RenameVolumeRequest { name: old.clone(), to: new };
+        let rename = rpc::RenameVolumeRequest { name: old.clone(), to: new, ..Default::default() };
         cluster.block_on(control.rename_volume(rename)).expect("renamed");
         // Queue requests so that the node sees them before it learns of the new leader.
         let mut answers = runtime.block_on(async {

@@ -93,7 +93,8 @@ fn a_gateway_fences_neither_later_holders_nor_its_own_attachments() {
     let mut clients = [connect(&cluster, first, "early"), connect(&cluster, second, "late")];
 
     let endpoints = cluster.endpoints().join(",");
-    let renamed = tidewater(&["volume", "rename", "early", "renamed", "--endpoint", &endpoints]);
+    let renamed =
+        tidewater(&["volume", "rename", "early", "renamed", "--force", "--endpoint", &endpoints]);
     assert_eq!(renamed.code, 0, "{}", renamed.stderr);
     read_again(&cluster, first, |text| text.replace("\"early\"", "\"renamed\""));
     let until = Instant::now() + TRIED_AGAIN;

@@ -98,7 +98,7 @@ fn a_resize_reconnects_only_the_clients_that_can_return() {
     // A new connection would now reach another volume.
     shell.run("tidewater volume resize v 32M");
     await_size(&shell, "v", 32);
-    shell.run("tidewater volume rename v old; tidewater volume rename w v");
+    shell.run("tidewater volume rename v old --force; tidewater volume rename w v --force");
     able.expect_size(24);
 }
 

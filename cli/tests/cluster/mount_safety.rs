@@ -29,7 +29,7 @@ fn a_matching_holder_name_cannot_take_over_a_live_mount() {
     shell.run("echo kept >m/file; tidewater volume unmount m");
 
     host.ok("volume device attach v");
-    host.ok("volume rename v w");
+    host.ok("volume rename v w --force");
     host.run("volume device attach w").expect_code(4);
     host.ok("volume device detach v");
 }

@@ -2,11 +2,13 @@
 
 mod blocks;
 mod chunks;
+mod confirmations;
 mod cost;
 mod database;
 mod faults;
 pub(crate) mod jobs;
 pub(crate) mod policies;
+mod rebuilt;
 mod standby;
 
 use std::{

@@ -12,4 +12,6 @@ super::service_calls! {
     list_certificates(Empty) -> CertificateList;
     /// Revokes certificates with all their renewals, and publishes the revocation.
     revoke_certificates(RevokeCertificatesRequest) -> CertificateList;
+    /// Lists the holders that a revocation would affect, or all holders if the request is empty.
+    list_certificate_holders(RevokeCertificatesRequest) -> CertificateHolders;
 }

@@ -135,7 +135,9 @@ impl Cluster {
         volume: &rpc::Volume,
         to: String,
     ) -> Result<rpc::Volume, MetaError> {
-        match self.rename_volume(rpc::RenameVolumeRequest { name: volume.name.clone(), to }).await {
+        let name = volume.name.clone();
+        let request = rpc::RenameVolumeRequest { name, to, volume_id: volume.id, force: true };
+        match self.rename_volume(request).await {
             Err(error) if !error.is_transient() => Ok(volume.clone()),
             renamed => renamed,
         }
@@ -143,7 +145,11 @@ impl Cluster {
 
     /// Finds the volume by its temporary name, so a volume that was completed after all is safe.
     async fn discard_import(&self, volume: &rpc::Volume) -> Result<(), MetaError> {
-        let request = rpc::DeleteVolumeRequest { name: volume.name.clone(), keep_seconds: 0 };
+        let request = rpc::DeleteVolumeRequest {
+            name: volume.name.clone(),
+            keep_seconds: 0,
+            volume_id: volume.id,
+        };
         self.delete_volume(request).await?;
         self.purge_volume(rpc::PurgeVolumeRequest { id: volume.id }).await.map(drop)
     }

@@ -15,7 +15,7 @@ use super::{
     jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
     snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_blocks},
 };
-use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume, open::Intent};
+use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Open, Volume, open::Intent};
 
 /// How a rollback protects the volume's current contents.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,7 +127,7 @@ impl Cluster {
         snapshot: &str,
         progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        self.roll_back(volume, snapshot, Start::WithUndo, progress).await
+        self.roll_back_to(&self.readable(volume, snapshot).await?, true, progress).await
     }
 
     /// Like [`roll_back_volume`](Self::roll_back_volume), without the undo snapshot. It needs less space and works if
@@ -142,24 +142,32 @@ impl Cluster {
         snapshot: &str,
         progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        self.roll_back(volume, snapshot, Start::Verified, progress).await
+        self.roll_back_to(&self.readable(volume, snapshot).await?, false, progress).await
     }
 
-    async fn roll_back(
+    /// Rolls a volume back to exactly `target`, with or without an undo snapshot. Use it after a user has confirmed
+    /// the snapshot.
+    ///
+    /// # Errors
+    ///
+    /// As for [`roll_back_volume`](Self::roll_back_volume). Also fails if the name of the snapshot or of its volume
+    /// has passed to another.
+    pub async fn roll_back_to(
         &self,
-        volume: &str,
-        snapshot: &str,
-        wanted: Start,
+        target: &rpc::Snapshot,
+        wants_undo: bool,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
+        let volume = &target.volume;
         let listed = self.jobs_of(volume).await?;
         let is_recorded = listed.tracks_client_jobs;
         let start = match listed.jobs.iter().any(|job| job.locks_volume) {
             true => Start::Resumed { is_recorded },
-            false if is_recorded => wanted,
+            false if is_recorded && wants_undo => Start::WithUndo,
+            false if is_recorded => Start::Verified,
             false => Start::Unrecorded,
         };
-        let Err(error) = self.attempt(volume, snapshot, start, &mut progress).await else {
+        let Err(error) = self.attempt(target, start, &mut progress).await else {
             return Ok(());
         };
         let error = or_cancelled(error);
@@ -190,7 +198,8 @@ impl Cluster {
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let start = Start::Resumed { is_recorded: true };
-        match self.attempt(&job.subject, &job.undo_snapshot, start, &mut progress).await {
+        let undo = self.readable(&job.subject, &job.undo_snapshot).await?;
+        match self.attempt(&undo, start, &mut progress).await {
             Err(error @ SnapshotError::Io(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
             result => result,
         }
@@ -198,26 +207,28 @@ impl Cluster {
 
     async fn attempt(
         &self,
-        volume: &str,
-        snapshot: &str,
+        target: &rpc::Snapshot,
         start: Start,
         progress: &mut impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let target = self.readable(volume, snapshot).await?;
+        let rpc::Snapshot { volume, name: snapshot, .. } = target;
+        // Both attachments carry the ids, and every later step goes through their sessions.
+        let bound =
+            |options| Open { volume_id: target.volume_id, snapshot_id: target.id, ..options };
         let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
-        let source = self.volume(volume).open(reader).await?;
+        let source = self.volume(volume).open(bound(reader)).await?;
         let result = async {
             if start == Start::Unrecorded {
-                self.verify_unrecorded(&source, &target).await?;
+                self.verify_unrecorded(&source, target).await?;
             }
             let writer = match start {
                 Start::WithUndo | Start::Verified => self.job_writer("rollback").take_over_own(),
                 Start::Unrecorded | Start::Resumed { .. } => {
-                    self.job_writer("rollback").intending(Intent::RollBack(snapshot.to_owned()))
+                    self.job_writer("rollback").intending(Intent::RollBack(snapshot.clone()))
                 }
             };
-            let opened = self.volume(volume).open(writer).await?;
-            closing(&opened, self.overwrite(&opened, &source, &target, start, progress)).await
+            let opened = self.volume(volume).open(bound(writer)).await?;
+            closing(&opened, self.overwrite(&opened, &source, target, start, progress)).await
         };
         let result = result.await;
         // Finishing an undo deletes the snapshot, which ends this attachment.

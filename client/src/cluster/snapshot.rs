@@ -30,7 +30,7 @@ super::service_calls! {
     /// Returns one snapshot.
     get_snapshot(SnapshotRequest) -> Snapshot;
     /// Deletes a snapshot that has no clones. Its readers get errors, and its space is freed in the background.
-    delete_snapshot(SnapshotRequest) -> Empty;
+    delete_snapshot(DeleteSnapshotRequest) -> Empty;
     /// Creates a writable volume that inherits the contents of a snapshot.
     clone_snapshot(CloneSnapshotRequest) -> Volume;
     /// Sets or removes a volume's snapshot schedule.

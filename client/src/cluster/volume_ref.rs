@@ -138,7 +138,11 @@ impl VolumeRef {
     ///
     /// Fails if the snapshot does not exist or has clones, including those in the trash.
     pub async fn delete_snapshot(&self, name: &str) -> Result<(), Error> {
-        let request = rpc::SnapshotRequest { volume: self.name.clone(), name: name.to_owned() };
+        let request = rpc::DeleteSnapshotRequest {
+            volume: self.name.clone(),
+            name: name.to_owned(),
+            ..Default::default()
+        };
         self.cluster.delete_snapshot(request).await?;
         Ok(())
     }
@@ -149,7 +153,7 @@ impl VolumeRef {
     ///
     /// Fails if the volume does not exist, is attached, or has clones, including those in the trash.
     pub async fn delete(&self) -> Result<(), Error> {
-        let request = rpc::DeleteVolumeRequest { name: self.name.clone(), keep_seconds: 0 };
+        let request = rpc::DeleteVolumeRequest { name: self.name.clone(), ..Default::default() };
         self.cluster.delete_volume(request).await?;
         Ok(())
     }

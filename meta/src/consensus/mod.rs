@@ -19,7 +19,7 @@ use openraft::{
         ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
     },
 };
-use tidewater_proto::{reason::Reason, rpc};
+use tidewater_proto::{feature_level::RELEASE_0_5, reason::Reason, rpc};
 use tokio_util::sync::CancellationToken;
 
 use self::group::Group;
@@ -36,6 +36,7 @@ use crate::{
     state::{
         command::{Command, Proposal},
         outcome::{Applied, Rejected},
+        precondition::Precondition,
     },
 };
 
@@ -200,6 +201,26 @@ impl Consensus {
         });
         let outcome = written.await?.map_err(write_failure)?.data;
         Ok(outcome.map_err(|rejected| self.explain(rejected))?)
+    }
+
+    /// Returns a command that takes effect only if the preconditions hold. Below feature level 6 the log cannot carry
+    /// them, so this leader checks them instead.
+    pub(crate) async fn guard(
+        &self,
+        preconditions: impl IntoIterator<Item = Option<Precondition>>,
+        command: Command,
+    ) -> Reply<Command> {
+        let preconditions: Vec<_> = preconditions.into_iter().flatten().collect();
+        if preconditions.is_empty() {
+            return Ok(command);
+        }
+        self.linearized().await?;
+        let state = &self.view().state;
+        if state.feature_level() >= RELEASE_0_5 {
+            return Ok(Command::Guarded { preconditions, command: command.into() });
+        }
+        preconditions.iter().try_for_each(|precondition| precondition.check(state))?;
+        Ok(command)
     }
 
     /// Like [`Self::propose`], for a request whose reply is empty.

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::rpc::{ProcessReport, TlsHealth};
+use tidewater_proto::{
+    rpc::{CertificateHolder, ProcessReport, TlsHealth},
+    tls::pki::{Certificate, Line},
+};
 
 use super::detector::Millis;
 
@@ -41,7 +44,26 @@ struct Service {
     is_gateway: bool,
 }
 
+/// The ways in which a revocation can select a process's certificate.
+#[derive(Default)]
+pub(crate) struct Presented {
+    pub(crate) name: String,
+    pub(crate) serial: Vec<u8>,
+    /// The certificate's own line, followed by those with which it is revoked. Empty in plaintext.
+    pub(crate) lines: Vec<Line>,
+}
+
+impl Presented {
+    pub(crate) fn new(name: String, chain: &[Certificate]) -> Self {
+        let Some(leaf) = chain.first() else { return Self::default() };
+        let terms = leaf.terms();
+        let lines = chain.iter().map(Certificate::line).chain(terms.host).chain(terms.login_of);
+        Self { name, serial: leaf.serial.clone(), lines: lines.collect() }
+    }
+}
+
 struct LatestReport {
+    certificate: Presented,
     first: Millis,
     last: Millis,
     tls: TlsHealth,
@@ -57,7 +79,13 @@ pub(crate) struct Processes {
 }
 
 impl Processes {
-    pub(crate) fn heard(&mut self, caller: String, report: ProcessReport, now: Millis) {
+    pub(crate) fn heard(
+        &mut self,
+        caller: String,
+        certificate: Presented,
+        report: ProcessReport,
+        now: Millis,
+    ) {
         if now.saturating_sub(self.pruned) >= SILENT_MS {
             self.pruned = now;
             self.reports.retain(|_, heard| now.saturating_sub(heard.last) < FORGOTTEN_MS);
@@ -75,7 +103,10 @@ impl Processes {
         self.expired.remove(&key.0);
         let first = self.reports.get(&key).map(|heard| heard.first);
         if first.is_some() || self.reports.len() < PROCESSES_MAX {
-            self.reports.insert(key, LatestReport { first: first.unwrap_or(now), last: now, tls });
+            self.reports.insert(
+                key,
+                LatestReport { certificate, first: first.unwrap_or(now), last: now, tls },
+            );
         }
     }
 
@@ -105,6 +136,26 @@ impl Processes {
             })
         });
         reporters.collect()
+    }
+
+    /// The running processes whose certificates are `selected`.
+    pub(crate) fn certificate_holders(
+        &self,
+        now: Millis,
+        selected: impl Fn(&Presented) -> bool,
+    ) -> Vec<CertificateHolder> {
+        let running = self.reports.iter().filter(|(_, heard)| {
+            now.saturating_sub(heard.last) < SILENT_MS && selected(&heard.certificate)
+        });
+        let holders = running.filter_map(|((service, pid), heard)| {
+            let kind = if service.is_gateway { "gateway" } else { "client" };
+            Some(CertificateHolder {
+                line: heard.certificate.lines.first()?.to_string(),
+                host: service.host.clone(),
+                process: format!("{kind} {}, pid {pid}", service.caller),
+            })
+        });
+        holders.collect()
     }
 
     /// A subject and a message for each process that can no longer report, because its certificate has expired. It is
@@ -154,7 +205,12 @@ mod tests {
     #[test]
     fn silent_admin_command_is_not_listed() {
         let mut processes = Processes::default();
-        processes.heard("admin:alice".to_owned(), ProcessReport::default(), 0);
+        processes.heard(
+            "admin:alice".to_owned(),
+            Presented::default(),
+            ProcessReport::default(),
+            0,
+        );
         assert_eq!(processes.reporters(0).len(), 1);
         assert!(processes.reporters(SILENT_MS).is_empty());
     }
@@ -164,7 +220,7 @@ mod tests {
         let mut processes = Processes::default();
         let mut report = |host: &str, pid, now| {
             let report = ProcessReport { host: host.to_owned(), pid, is_gateway: true, tls: None };
-            processes.heard("server:g".to_owned(), report, now);
+            processes.heard("server:g".to_owned(), Presented::default(), report, now);
         };
         report("a", 1, 0);
         report("b\n", 1, 0);

@@ -22,6 +22,7 @@ use crate::{
         apply::attachments::is_fenced,
         command::Command,
         outcome::{Applied, Rejected},
+        precondition::Precondition,
         rows::{AttachState, AttachmentRow, Liveness},
         snapshot::SnapshotKey,
     },
@@ -46,6 +47,7 @@ pub(super) async fn attach(
     // A new leader must know the feature level before it decides which rules apply.
     let mut term = consensus.linearized().await?;
     access::name_reader(&consensus.view().state, &mut request);
+    let preconditions = preconditions(&request);
     let request = Request::parse(request)?;
     let waiting_since = consensus.now().saturating_sub(request.waited.unwrap_or(0));
     let (command, liveness, fencing) = loop {
@@ -76,7 +78,7 @@ pub(super) async fn attach(
             }
         }
     };
-    let applied = consensus.propose(*command).await?;
+    let applied = consensus.propose(consensus.guard(preconditions, *command).await?).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
     confirm_access(consensus, &request.access, session).await?;
     let keep_alive = holders::keep_alive(consensus, clients, session);
@@ -86,6 +88,15 @@ pub(super) async fn attach(
     }
     let state = &consensus.view().state;
     reply(state, state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?)
+}
+
+fn preconditions(request: &rpc::AttachRequest) -> [Option<Precondition>; 2] {
+    let rpc::AttachRequest { volume, snapshot, roll_back_to, .. } = request;
+    let snapshot = if snapshot.is_empty() { roll_back_to } else { snapshot };
+    [
+        Precondition::volume(volume, request.volume_id),
+        Precondition::snapshot(volume, snapshot, request.snapshot_id),
+    ]
 }
 
 /// Detaches the new session if the client's key does not match its volume. The check before the proposal is not

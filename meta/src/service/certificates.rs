@@ -12,7 +12,10 @@ use tidewater_proto::{
 };
 use tokio::sync::Mutex;
 
-use super::{access::caller_chain, revocations::publish_revocations, unary_service};
+use super::{
+    access::caller_chain, certificate_holders::list_certificate_holders,
+    revocations::publish_revocations, unary_service,
+};
 use crate::{
     consensus::{Consensus, Failure, Reply, caller::caller},
     issuer::{IssuerChain, Issuing, Turn, credentials, custody, now_seconds, published, signing},
@@ -34,6 +37,7 @@ unary_service! {
     renew_certificate(consensus, issuing, publishing; RenewCertificateRequest) -> CertificateChain;
     list_certificates(consensus; Empty) -> CertificateList;
     revoke_certificates(consensus, issuing, publishing; RevokeCertificatesRequest) -> CertificateList;
+    list_certificate_holders(consensus, clients; RevokeCertificatesRequest) -> CertificateHolders;
     offer_issuer_key(consensus, issuing; OfferIssuerKeyRequest) -> OfferIssuerKeyReply;
     sign_recorded(consensus, issuing; SignRecordedRequest) -> SignRecordedReply;
 }
@@ -160,7 +164,7 @@ async fn publish(
     .into())
 }
 
-fn parse_chain(pem: &str) -> Reply<Vec<Certificate>> {
+pub(super) fn parse_chain(pem: &str) -> Reply<Vec<Certificate>> {
     let chain =
         Certificate::parse_chain(pem.as_bytes()).filter(|chain| chain.len() <= CHAIN_LINKS_MAX);
     chain.ok_or(Failure::Invalid { field: "chain", reason: "must have 1 to 8 PEM certificates" })
@@ -283,6 +287,7 @@ fn describe(
         expires_seconds: row.until_seconds,
         uris: row.uris.clone(),
         users: row.users.iter().cloned().collect(),
+        line: line.to_string(),
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod attachments;
 mod backups;
+mod certificate_holders;
 pub(crate) mod certificates;
 mod cluster;
 mod console;

@@ -22,6 +22,7 @@ use crate::{
         backup::LastBackup,
         command::Command,
         outcome::Rejected,
+        precondition::Precondition,
         protection::{Op, PolicyRow},
         snapshot::SnapshotKey,
     },
@@ -140,7 +141,9 @@ async fn delete_policy(
     consensus: &Consensus,
     request: rpc::DeletePolicyRequest,
 ) -> Reply<rpc::Empty> {
-    run(consensus, Op::Delete { name: request.name }).await
+    let preconditions = [Precondition::policy(&request.name, request.policy_id)];
+    let command = Command::Protection(Op::Delete { name: request.name });
+    consensus.execute(consensus.guard(preconditions, command).await?).await
 }
 
 async fn list_policies(

@@ -15,9 +15,10 @@ use tidewater_proto::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-use super::unary_service;
+use super::{access::caller_chain, unary_service};
 use crate::{
     consensus::{Consensus, Reply, caller::caller},
+    health::processes::Presented,
     reports::Clients,
     state::{
         command::Command,
@@ -42,8 +43,10 @@ async fn sync_revocations(
 ) -> Reply<rpc::SyncRevocationsReply> {
     consensus.linearized().await?;
     if let Some(report) = request.process {
+        let name = caller().map(|who| who.name.clone()).unwrap_or_default();
+        let certificate = Presented::new(name, &caller_chain());
         let caller = caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
-        clients.processes().heard(caller, report, consensus.now());
+        clients.processes().heard(caller, certificate, report, consensus.now());
     }
     let has_issuer = consensus.view().state.security.certificates.has_issuer();
     let lists = &consensus.view().state.security.revocations;

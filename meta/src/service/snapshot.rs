@@ -15,6 +15,7 @@ use crate::{
         State,
         command::Command,
         outcome::Rejected,
+        precondition::Precondition,
         snapshot::{Begin, Op, Schedule, SnapshotKey, TableReport},
     },
 };
@@ -24,7 +25,7 @@ unary_service! {
     create_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
     list_snapshots(consensus; ListSnapshotsRequest) -> ListSnapshotsReply;
     get_snapshot(consensus; SnapshotRequest) -> Snapshot;
-    delete_snapshot(consensus; SnapshotRequest) -> Empty;
+    delete_snapshot(consensus; DeleteSnapshotRequest) -> Empty;
     clone_snapshot(consensus; CloneSnapshotRequest) -> Volume;
     finish_rollback(consensus; AttachmentRequest) -> Empty;
     finish_flatten(consensus; AttachmentRequest) -> Empty;
@@ -131,14 +132,18 @@ async fn get_snapshot(
 
 async fn delete_snapshot(
     consensus: &Consensus,
-    request: rpc::SnapshotRequest,
+    request: rpc::DeleteSnapshotRequest,
 ) -> Reply<rpc::Empty> {
-    let rpc::SnapshotRequest { volume, name } = request;
+    let rpc::DeleteSnapshotRequest { volume, name, volume_id, snapshot_id } = request;
+    let preconditions = [
+        Precondition::volume(&volume, volume_id),
+        Precondition::snapshot(&volume, &name, snapshot_id),
+    ];
     let op = match access::program() {
         Some(program) => Op::DeleteOwn { volume, name, owner: program.name.clone() },
         None => Op::Delete { volume, name, actor: "operator".to_owned() },
     };
-    run(consensus, op).await
+    consensus.execute(consensus.guard(preconditions, Command::Snapshot(op)).await?).await
 }
 
 async fn clone_snapshot(
@@ -165,10 +170,12 @@ async fn finish_flatten(
 
 async fn set_snapshot_schedule(
     consensus: &Consensus,
-    rpc::SnapshotSchedule { volume, every_ms, keep }: rpc::SnapshotSchedule,
+    rpc::SnapshotSchedule { volume, every_ms, keep, volume_id }: rpc::SnapshotSchedule,
 ) -> Reply<rpc::Empty> {
     let schedule = (every_ms != 0).then_some(Schedule { every_ms, keep });
-    run(consensus, Op::SetSchedule { volume, schedule }).await
+    let preconditions = [Precondition::volume(&volume, volume_id)];
+    let command = Command::Snapshot(Op::SetSchedule { volume, schedule });
+    consensus.execute(consensus.guard(preconditions, command).await?).await
 }
 
 async fn list_snapshot_schedules(
@@ -180,7 +187,12 @@ async fn list_snapshot_schedules(
     let schedules =
         state.snapshots.schedules.iter().filter_map(|(id, &Schedule { every_ms, keep })| {
             let volume = state.volumes.get(id).filter(|row| row.trashed.is_none())?;
-            Some(rpc::SnapshotSchedule { volume: volume.name.clone(), every_ms, keep })
+            Some(rpc::SnapshotSchedule {
+                volume: volume.name.clone(),
+                every_ms,
+                keep,
+                volume_id: id.0,
+            })
         });
     Ok(rpc::ListSnapshotSchedulesReply { schedules: schedules.collect() })
 }

@@ -1,6 +1,6 @@
 //! Handlers for volumes and programs.
 
-use tidewater_proto::{ids::VolumeId, rpc};
+use tidewater_proto::{feature_level::RELEASE_0_5, ids::VolumeId, rpc};
 
 use super::{
     holders,
@@ -13,6 +13,7 @@ use crate::{
     state::{
         command::{Command, CreateVolume},
         outcome::{Applied, Rejected},
+        precondition::Precondition,
         rows::Instance,
     },
     telemetry::Telemetry,
@@ -101,7 +102,15 @@ pub(super) async fn rename_volume(
     consensus: &Consensus,
     request: rpc::RenameVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    change(consensus, Command::RenameVolume { name: request.name, to: request.to }).await
+    let rpc::RenameVolumeRequest { name, to, volume_id, force } = request;
+    consensus.linearized().await?;
+    // A CSI driver of 0.4.0 can send neither an id nor `force`, and must keep working until the upgrade is finalized.
+    let can_force = volume_id != 0 || consensus.view().state.feature_level() >= RELEASE_0_5;
+    let harmless = (can_force && !force)
+        .then(|| Precondition::HarmlessRename { name: name.clone(), to: to.clone() });
+    let preconditions = [Precondition::volume(&name, volume_id), harmless];
+    let command = consensus.guard(preconditions, Command::RenameVolume { name, to }).await?;
+    change(consensus, command).await
 }
 
 pub(super) async fn delete_volume(
@@ -113,7 +122,9 @@ pub(super) async fn delete_volume(
         0 => config.trash_keep_ms,
         seconds => seconds.saturating_mul(1_000),
     };
-    change(consensus, Command::DeleteVolume { name: request.name, keep_ms }).await
+    let preconditions = [Precondition::volume(&request.name, request.volume_id)];
+    let command = Command::DeleteVolume { name: request.name, keep_ms };
+    change(consensus, consensus.guard(preconditions, command).await?).await
 }
 
 pub(super) async fn restore_volume(

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{
-        BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING, SUPPORTED,
+        BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, SEGMENT_PLANNING,
+        SUPPORTED,
     },
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SegmentRecord, SetChange},
@@ -17,6 +18,7 @@ use tidewater_proto::{
 
 use super::{
     backup, erasure, failover, handover, hosts, job, join, keys, layout, limits, migration,
+    precondition::Precondition,
     predict, protection, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
@@ -150,6 +152,11 @@ pub(crate) enum Command {
     Batch(Vec<Command>),
     By {
         actor: String,
+        command: Box<Command>,
+    },
+    /// Applies `command` only if all preconditions hold.
+    Guarded {
+        preconditions: Vec<Precondition>,
         command: Box<Command>,
     },
     Job(job::Op),
@@ -348,8 +355,8 @@ pub(crate) struct ReportCopies {
     pub(crate) copies: Vec<CopyReport>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) fragments: Vec<FragmentDescription>,
-    /// The key slots that the server has stored. They are accepted at any feature level, because rebuilt metadata starts
-    /// at level 0.
+    /// The key slots that the server has stored. They are accepted at any feature level, because a backup may be
+    /// older than they are.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) keys: Vec<rpc::VolumeKeys>,
     /// Whether the server's file of key slots is intact, if this part reports on that file.
@@ -399,6 +406,7 @@ impl Command {
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
+            Self::Guarded { command, .. } => command.required_level().max(RELEASE_0_5),
             Self::Job(op) => op.required_level(),
             Self::Backup(op) => op.required_level(),
             Self::Join(op) => op.required_level(),
@@ -467,7 +475,7 @@ impl Command {
             Self::Certificates(_) => "certificates",
             Self::RecordConsoleAction { .. } => "record-console-action",
             Self::Batch(_) => "batch",
-            Self::By { command, .. } => command.name(),
+            Self::By { command, .. } | Self::Guarded { command, .. } => command.name(),
             Self::Job(_) => "job",
             Self::Backup(_) => "backup",
             Self::Protection(_) => "protection",

@@ -20,6 +20,7 @@ pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod named;
 pub(crate) mod outcome;
+pub(crate) mod precondition;
 pub(crate) mod predict;
 pub(crate) mod protection;
 pub(crate) mod quota;

@@ -148,9 +148,15 @@ impl State {
 
     /// A policy that selects one volume of a supervised program covers them all, because one alone is of no use.
     pub(crate) fn covers(&self, policy: &PolicyRow, volume: VolumeId) -> bool {
+        self.covers_as(policy, volume, self.volume_name(volume))
+    }
+
+    /// Whether the policy would cover the volume under `name`.
+    pub(crate) fn covers_as(&self, policy: &PolicyRow, volume: VolumeId, name: &str) -> bool {
         let mut siblings =
             self.failover.owner(volume).into_iter().flat_map(|(_, program)| &program.volumes);
-        self.selects(policy, volume) || siblings.any(|&sibling| self.selects(policy, sibling))
+        self.selects_as(policy, volume, name)
+            || siblings.any(|&sibling| sibling != volume && self.selects(policy, sibling))
     }
 
     /// The volumes for which [`Self::covers`] holds, found without visiting all others.
@@ -176,17 +182,21 @@ impl State {
     }
 
     fn selects(&self, policy: &PolicyRow, id: VolumeId) -> bool {
-        let Some(volume) = self.volumes.get(&id).filter(|row| row.trashed.is_none()) else {
+        self.selects_as(policy, id, self.volume_name(id))
+    }
+
+    fn selects_as(&self, policy: &PolicyRow, id: VolumeId, name: &str) -> bool {
+        if self.volumes.get(&id).is_none_or(|row| row.trashed.is_some()) {
             return false;
-        };
+        }
         let is_import =
             self.jobs.rows.get(&id).is_some_and(|job| matches!(job.task, Task::Import { .. }));
-        if is_import || template::former_name(&volume.name, id).is_some() {
+        if is_import || template::former_name(name, id).is_some() {
             return false;
         }
         let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;
-        volumes.binary_search(&volume.name).is_ok()
-            || prefixes.iter().chain(groups).any(|prefix| volume.name.starts_with(prefix))
+        volumes.binary_search_by_key(&name, String::as_str).is_ok()
+            || prefixes.iter().chain(groups).any(|prefix| name.starts_with(prefix))
             || self.policies.protection.assigned.get(&id) == Some(&policy.name)
     }
 }

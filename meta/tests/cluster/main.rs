@@ -95,7 +95,11 @@ async fn one_node_serves_volumes_attachments_and_segments_end_to_end() {
     // Purged replicas are deleted by their servers.
     let session = taken_session(&mut client).await;
     client.detach(rpc::DetachRequest { session, ..Default::default() }).await.expect("detach");
-    let delete = rpc::DeleteVolumeRequest { name: "vm/disk".to_owned(), keep_seconds: 100 };
+    let delete = rpc::DeleteVolumeRequest {
+        name: "vm/disk".to_owned(),
+        keep_seconds: 100,
+        volume_id: volume.id,
+    };
     client.delete_volume(delete).await.expect("delete");
     client.purge_volume(rpc::PurgeVolumeRequest { id: volume.id }).await.expect("purge");
     let node = cluster.nodes[0].as_ref().expect("runs");

@@ -8,6 +8,10 @@ use jiff::{Timestamp, tz::TimeZone};
 pub use self::timetable::Timetable;
 use crate::rpc::{KeepRules, PolicySettings};
 
+/// The most snapshots that a policy may keep. It leaves a volume room for the next snapshot, the base of its backups
+/// and a few manual snapshots.
+pub const KEPT_MAX: u64 = 250;
+
 /// A time zone with its daylight saving rules.
 #[derive(Clone, Debug)]
 pub struct Zone(TimeZone);

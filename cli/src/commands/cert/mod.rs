@@ -1,5 +1,6 @@
 //! `tidewater cert`: a certificate authority in a directory, or without `--ca` the cluster's issuer.
 
+mod holders;
 pub(crate) mod in_memory;
 pub(crate) mod online;
 mod publish;
@@ -74,7 +75,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Revoke certificates with all their renewals, and publish the revocation
+    /// Revoke certificates with all their renewals, and publish the revocation; asks first if they are in use
     Revoke {
         /// Revoke every certificate issued to this name
         #[arg(required_unless_present_any = ["serial", "cert"], conflicts_with_all = ["serial", "cert"])]
@@ -100,7 +101,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "DIR")]
         ca: Option<PathBuf>,
     },
-    /// List the certificates that a CA has issued
+    /// List the certificates that a CA has issued, and the hosts that use them
     List {
         #[command(flatten)]
         ca: CaArg,
@@ -131,6 +132,7 @@ pub(crate) fn run(
     verb: Verb,
     endpoints: &[String],
     timeout: Duration,
+    yes: bool,
 ) -> Result<(), Failure> {
     let publisher = Publisher { endpoints, timeout };
     match verb {
@@ -168,17 +170,23 @@ pub(crate) fn run(
                 (None, Some(path)) => Selection::File(path),
                 (None, None) => Selection::Name(name.unwrap_or_default()),
             };
+            if !no_publish {
+                holders::confirm_revocation(&publisher, &selection, ca.ca.as_deref(), yes)?;
+            }
             match ca.ca {
                 Some(ca) => revoke::with_authority(output, &publisher, &ca, &selection, no_publish),
-                None => revoke::print(output, online::revoke(&publisher, selection)?, true),
+                None => revoke::print(output, online::revoke(&publisher, &selection)?, true),
             }
         }
         Verb::Publish { ca: Some(ca), .. } => output.one(&publisher.authority(&ca)?),
         Verb::Publish { files, ca: None } => output.one(&publisher.files(&files)?),
-        Verb::List { ca } => match ca.ca {
-            Some(ca) => output.list(&Authority::open(&ca)?.list()?),
-            None => output.list(&online::list(&publisher)?),
-        },
+        Verb::List { ca } => {
+            let certificates = match ca.ca {
+                Some(ca) => Authority::open(&ca)?.list()?,
+                None => online::list(&publisher)?,
+            };
+            output.list(&holders::with_hosts(&publisher, certificates)?)
+        }
     }
 }
 

@@ -125,16 +125,21 @@ pub(super) fn list(publisher: &Publisher<'_>) -> Result<Vec<Certificate>, Failur
     Ok(listed.map_err(refusal)?.certificates.into_iter().map(Certificate::from).collect())
 }
 
-pub(super) fn revoke(
-    publisher: &Publisher<'_>,
-    selection: Selection,
-) -> Result<Vec<Certificate>, Failure> {
+pub(super) fn revocation(selection: &Selection) -> Result<rpc::RevokeCertificatesRequest, Failure> {
     let mut request = rpc::RevokeCertificatesRequest::default();
     match selection {
-        Selection::Name(name) => request.name = name,
-        Selection::Serial(serial) => request.serial = serial.into(),
-        Selection::File(path) => request.chain = read_lists(&path)?.pem(),
+        Selection::Name(name) => request.name.clone_from(name),
+        Selection::Serial(serial) => request.serial = serial.clone().into(),
+        Selection::File(path) => request.chain = read_lists(path)?.pem(),
     }
+    Ok(request)
+}
+
+pub(super) fn revoke(
+    publisher: &Publisher<'_>,
+    selection: &Selection,
+) -> Result<Vec<Certificate>, Failure> {
+    let request = revocation(selection)?;
     let revoked = runtime()?.block_on(connect(publisher)?.revoke_certificates(request));
     let revoked = revoked.map_err(refusal)?.certificates;
     if revoked.is_empty() {

@@ -48,6 +48,11 @@ impl<E: Into<Failure>> From<E> for Unpublished {
     }
 }
 
+/// Whether this process has an admin's certificate.
+pub(super) fn is_admin() -> Result<bool, Failure> {
+    Ok(tls::current()?.is_some_and(|own| own.identity().role == Role::Admin))
+}
+
 impl Publisher<'_> {
     /// Publishes the lists in `paths`. Fails if the cluster leaves one out.
     pub(super) fn files(&self, paths: &[PathBuf]) -> Result<Publication, Failure> {
@@ -78,7 +83,7 @@ impl Publisher<'_> {
 
     /// Publishes a CA's new list. Without an admin's certificate, it fails at once, because the CA may be offline.
     pub(super) fn after_revoking(&self, directory: &Path) -> Result<(), Unpublished> {
-        if tls::current()?.is_none_or(|own| own.identity().role != Role::Admin) {
+        if !is_admin()? {
             let message = "publishing needs an admin's certificate in --tls-dir; an offline CA needs --no-publish";
             return Err(Failure::new(Code::Other, message).into());
         }

@@ -4,7 +4,7 @@ use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
 
 use super::{PolicyView, Review, get, view::ExpiringView, warn_of_missing_volumes};
 use crate::{
-    commands::{Context, backup},
+    commands::{Context, backup, form},
     failure::{Code, Failure},
     output::escaped,
 };
@@ -20,6 +20,7 @@ pub(super) async fn edit(
     edit: impl Fn(&mut PolicySettings) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut current = get(&context.cluster, name).await?;
+    form::check("policy", name, current.id)?;
     let mut attempts = 0;
     loop {
         let mut settings = current.settings.clone().unwrap_or_default();

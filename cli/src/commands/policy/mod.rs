@@ -1,6 +1,7 @@
 //! `tidewater policy`: named schedules of snapshots and backups.
 
 mod change;
+mod default_rules;
 mod settings;
 mod view;
 
@@ -16,7 +17,7 @@ use self::{
     view::{CoveredView, ExpiringView},
 };
 use crate::{
-    commands::{ConfirmArgs, Context},
+    commands::{ConfirmArgs, Context, form},
     failure::{Code, Failure},
 };
 
@@ -96,13 +97,15 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let cluster = &context.cluster;
     match verb {
         Verb::Create { name, options, review } => {
+            let settings = options.create(&others(cluster, &name).await?)?;
             let absent = rpc::ProtectionPolicy { name, ..rpc::ProtectionPolicy::default() };
-            change::submit(context, &absent, options.create()?, &review).await
+            change::submit(context, &absent, settings, &review).await
         }
         Verb::Set { name, options, cleared, review } => {
+            let others = others(cluster, &name).await?;
             let edit = |settings: &mut rpc::PolicySettings| {
                 cleared.apply(settings);
-                options.as_ref().clone().apply(settings)
+                options.as_ref().clone().apply(settings, &others)
             };
             change::edit(context, &name, &review, edit).await
         }
@@ -129,7 +132,11 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.section(&view.covered.unwrap_or_default())
         }
         Verb::Delete { name } => {
-            cluster.delete_policy(rpc::DeletePolicyRequest { name: name.clone() }).await?;
+            let policy_id = get(cluster, &name).await?.id;
+            form::check("policy", &name, policy_id)?;
+            cluster
+                .delete_policy(rpc::DeletePolicyRequest { name: name.clone(), policy_id })
+                .await?;
             eprintln!(
                 "note: all copies remain; `tidewater policy purge {name}` deletes the snapshots"
             );
@@ -142,6 +149,13 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 async fn find(cluster: &Cluster, name: &str) -> Result<Option<rpc::ProtectionPolicy>, Failure> {
     let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
     Ok(policies.into_iter().find(|policy| policy.name == name))
+}
+
+/// The settings of all policies but `name`.
+async fn others(cluster: &Cluster, name: &str) -> Result<Vec<rpc::PolicySettings>, Failure> {
+    let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
+    let others = policies.into_iter().filter(|policy| policy.name != name);
+    Ok(others.filter_map(|policy| policy.settings).collect())
 }
 
 pub(crate) async fn get(cluster: &Cluster, name: &str) -> Result<rpc::ProtectionPolicy, Failure> {
@@ -273,8 +287,8 @@ async fn purge(context: &Context, name: &str, review: &Review) -> Result<(), Fai
             left.len()
         );
         review.confirmation.confirm_as(&question, "policy", name)?;
-        for (rpc::Snapshot { volume, name, .. }, _) in left {
-            match cluster.delete_snapshot(rpc::SnapshotRequest { volume, name }).await {
+        for (snapshot, _) in &left {
+            match cluster.delete_snapshot(snapshot.into()).await {
                 Err(error) if error.code != MetaCode::NotFound => return Err(error.into()),
                 Ok(_) | Err(_) => {}
             }

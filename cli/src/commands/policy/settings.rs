@@ -4,13 +4,13 @@ use std::convert::Infallible;
 
 use tidewater_proto::rpc::{KeepRules, PolicySettings};
 
+use super::default_rules;
 use crate::{
     failure::{Code, Failure},
     units::Span,
 };
 
 const DEFAULT_EVERY_MS: u64 = 3_600_000;
-const DEFAULT_KEEP: KeepRules = KeepRules { last: 0, hourly: 24, daily: 14, weekly: 0, monthly: 0 };
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
@@ -35,7 +35,7 @@ pub(crate) struct Options {
     /// Time zone of --at and of the --keep options, such as Europe/Berlin [default: UTC]
     #[arg(long, alias = "timezone", value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Keep the newest N snapshots. Without any --keep option, a new policy keeps 24 hourly and 14 daily ones
+    /// Keep the newest N snapshots. Without any --keep option, a new policy keeps those of the last 6 hours (at most 120), 24 hourly ones and 14 daily ones
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
     /// Keep the last snapshot of each of the latest N hours that have one
@@ -121,16 +121,19 @@ fn updated(rules: Option<KeepRules>, counts: [Option<u32>; 5]) -> Option<KeepRul
 
 impl Options {
     /// The settings of a new policy.
-    pub(super) fn create(self) -> Result<PolicySettings, Failure> {
+    pub(super) fn create(self, others: &[PolicySettings]) -> Result<PolicySettings, Failure> {
         let mut settings =
             PolicySettings { every_ms: DEFAULT_EVERY_MS, ..PolicySettings::default() };
-        self.apply(&mut settings)?;
-        settings.keep.get_or_insert(DEFAULT_KEEP);
+        self.apply(&mut settings, others)?;
         Ok(settings)
     }
 
-    /// Replaces the settings whose options are given.
-    pub(super) fn apply(self, settings: &mut PolicySettings) -> Result<(), Failure> {
+    /// Replaces the settings whose options are given. The default rules leave room for the `others`.
+    pub(super) fn apply(
+        self,
+        settings: &mut PolicySettings,
+        others: &[PolicySettings],
+    ) -> Result<(), Failure> {
         let lists = [
             (&mut settings.volumes, self.volumes),
             (&mut settings.prefixes, self.prefixes),
@@ -140,7 +143,8 @@ impl Options {
             *list = given;
         }
         settings.together = self.together.unwrap_or(settings.together);
-        if self.every.is_some() || !self.at.is_empty() {
+        let sets_times = self.every.is_some() || !self.at.is_empty();
+        if sets_times {
             // The cluster would take an interval of 0 for a missing one, and report the wrong error.
             settings.every_ms =
                 self.every.map_or(0, |every| every.0.as_millis().clamp(1, u64::MAX.into()) as u64);
@@ -168,6 +172,9 @@ impl Options {
             self.keep_monthly,
         ];
         settings.keep = updated(settings.keep, counts);
+        if counts == [None; 5] && (sets_times || settings.keep.is_none()) {
+            settings.keep = Some(default_rules::adapted(settings, others));
+        }
         let counts = [
             self.backup_keep_last,
             self.backup_keep_hourly,

@@ -319,9 +319,9 @@ async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, F
 
 /// A snapshot that remains is deleted with a later backup.
 async fn delete(cluster: &Cluster, snapshots: impl Iterator<Item = &rpc::Snapshot>) {
-    for rpc::Snapshot { volume, name, .. } in snapshots {
-        let request = rpc::SnapshotRequest { volume: volume.clone(), name: name.clone() };
-        if let Err(error) = cluster.delete_snapshot(request).await
+    for snapshot in snapshots {
+        let rpc::Snapshot { volume, name, .. } = snapshot;
+        if let Err(error) = cluster.delete_snapshot(snapshot.into()).await
             && error.code != MetaCode::NotFound
         {
             warn(&format!("delete snapshot {name:?} of volume {volume:?}"), &error.into());

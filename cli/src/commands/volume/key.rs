@@ -8,7 +8,7 @@ use crate::{
         Context,
         keys::{KeyArgs, KeyView, NewKeyArgs},
     },
-    failure::Failure,
+    failure::{Code, Failure},
     output::{Item, Sizes},
 };
 
@@ -56,7 +56,13 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Remove { name, id, key } => {
             let secret = key.required()?;
+            let confirmed = super::get(context, &name).await?.id;
             context.confirm(&format!("Remove key {id}, so that it no longer opens {name}?"))?;
+            // A clone or a restored backup has the same keys, and may have taken the name during the prompt.
+            if super::get(context, &name).await?.id != confirmed {
+                let message = format!("the name {name:?} has passed to another volume");
+                return Err(Failure::new(Code::Conflict, message).hint("nothing was changed"));
+            }
             context.cluster.volume(&name).remove_key(&secret, &id).await.map_err(failed)?;
             eprintln!(
                 "note: existing backups and clones of {name:?} may open only with the removed key, so do not \

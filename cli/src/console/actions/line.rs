@@ -14,6 +14,8 @@ pub(in crate::console) struct CommandLine {
     operands: Vec<String>,
     options: Vec<String>,
     pub(super) subject: String,
+    /// The ids that the form's names had when it was opened, by field.
+    pub(in crate::console) ids: Values,
     /// The caller must check that the console may use this address.
     pub(in crate::console) repository: Option<String>,
 }

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::CommandLine;
 use crate::{
-    commands::cert::online::refusal,
+    commands::{cert::online::refusal, form},
     console::{api::Api, logins::Login, repositories},
     failure::{Code, Failure},
 };
@@ -149,6 +149,7 @@ impl Runs {
             .env(DIR_VARIABLE, tls.map(Path::as_os_str).unwrap_or_default())
             // Without TLS, some commands name their actor after this variable.
             .env("USER", login.user.split('@').next().unwrap_or_default())
+            .env(form::VARIABLE, serde_json::to_string(&line.ids)?)
             .env_remove(repositories::VARIABLE)
             .env_remove(PARENT_VARIABLE)
             .stdin(Stdio::null())

@@ -190,7 +190,7 @@ fn policies() -> Vec<Action> {
         action(
             "policy create",
             "Create policy",
-            "A policy takes snapshots on a schedule, and keeps one for each of so many hours, days, weeks and months.",
+            "A policy takes snapshots on a schedule. Without any count, it keeps those of the last hours, 24 hourly ones and 14 daily ones.",
             policy_fields().into_iter().map(|field| Field { if_cleared: None, ..field }),
         ),
         action(

@@ -4,7 +4,7 @@ use tidewater_client::{Cluster, MetaCode};
 use tidewater_proto::rpc;
 
 use super::{Action, Kind, Values};
-use crate::failure::{Code, Failure};
+use crate::{commands::form, failure::Failure};
 
 /// The ids of the existing volume, snapshot and policy that `values` name, by field.
 pub(in crate::console) async fn identify(
@@ -40,7 +40,8 @@ pub(in crate::console) async fn identify(
     Ok(ids)
 }
 
-/// Fails unless the names in `values` still have the `expected` ids.
+/// Fails unless the names in `values` still have the `expected` ids. A destructive command also sends the ids with its
+/// request, because a name may pass on after this check.
 pub(in crate::console) async fn check(
     cluster: &Cluster,
     action: &Action,
@@ -53,7 +54,5 @@ pub(in crate::console) async fn check(
     let current = identify(cluster, action, values).await?;
     let changed = expected.iter().find(|(field, id)| current.get(*field) != Some(*id));
     let Some((field, _)) = changed else { return Ok(()) };
-    let name = values.get(field).map_or("", String::as_str);
-    let message = format!("{name:?} no longer names the {field} that this form was opened for");
-    Err(Failure::new(Code::Conflict, message).hint("nothing was changed; open the form again"))
+    Err(form::outdated(field, values.get(field).map_or("", String::as_str)))
 }

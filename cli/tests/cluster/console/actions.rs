@@ -152,6 +152,8 @@ fn edit_policies(page: &Page, shell: &Shell) {
     page.check_layout("protected");
 
     page.visit("policies", &[VOLUME]);
+    page.act("policy-set", "standard", &[("schedule", "15m"), ("confirm", "standard")]);
+    browser.await_text("main", &["every 15m", "24 newest, 24 hourly, 14 daily"]);
     page.act("policy-set", "standard", &[("schedule", "02:00, 14:00"), ("confirm", "standard")]);
     browser.await_text("main", &["at 02:00, 14:00", "24 hourly, 14 daily"]);
     page.check_layout("policies");

@@ -69,7 +69,7 @@ fn backups_outlast_plain_rules_their_policy_and_a_rename_out_of_it() {
     site.shell.run("tidewater backup prune --keep-last 1 --yes; tidewater backup verify");
     // The fence against earlier releases has outlasted the prune.
     site.shell.run("test -e $TIDEWATER_BACKUP_REPO/backups/19700101T000000Z-*.json");
-    site.shell.run("tidewater volume rename prod/b left");
+    site.shell.run("tidewater volume rename prod/b left --force");
     let oldest = site.backups("prod/a")[0]["id"].clone();
     let change = "tidewater policy set p --backup-keep-last 2";
     site.shell.run(&format!("{change} --dry-run | grep {oldest}"));

@@ -230,11 +230,11 @@ fn shared_gateway_and_library_agree_on_grants() {
         site.shell.await_code(&format!("grep -q 'read 4096/4096' {out}"), 0);
         reader
     });
-    run(&site, "alice", "volume rename web/a moved");
+    run(&site, "alice", "volume rename web/a moved --force");
     site.shell.await_code("grep -q 'read failed' a.out && grep -q 'read failed' b.out", 0);
     assert_access(&site, port, "web/b", false);
     assert_eq!(listed(&site, port, "web"), ["web/flat"]);
-    run(&site, "alice", "volume rename secret web/open");
+    run(&site, "alice", "volume rename secret web/open --force");
     assert_access(&site, port, "web/grandchild", true);
 }
 

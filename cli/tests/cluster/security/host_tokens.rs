@@ -68,7 +68,8 @@ fn each_host_of_a_token_gets_its_own_name_and_keys_which_are_revoked_together() 
     }
 
     // The CA's list names only the server's certificate.
-    site.shell.run(&format!("{AS_ALICE} cert revoke --ca ca --cert a/tls/server/server-cert.pem"));
+    site.shell
+        .run(&format!("{AS_ALICE} cert revoke --ca ca --cert a/tls/server/server-cert.pem --yes"));
     for who in of_host("a") {
         await_refusal(&site, &who);
     }

@@ -9,6 +9,7 @@ mod forwarding;
 mod frames;
 mod gates;
 mod grants;
+mod holders;
 mod host_tokens;
 mod join;
 mod library;

@@ -97,7 +97,7 @@ fn nbd_clients_use_starttls_and_reach_only_their_volumes() {
     let port = site.gateway("--tls-dir db --export db@s,mode=read-only --export db --program db --take-over --io-timeout 20s --volume-threads 3");
     site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db@s", "alice")), 0);
     site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db", "db")), 0);
-    site.run_as("alice", "volume rename db moved").expect_code(0);
+    site.run_as("alice", "volume rename db moved --force").expect_code(0);
     site.shell.await_code(&format!("qemu-io -c 'read 0 4k' {}", qemu(port, "db", "db")), 1);
 
     let events = site.run_as("viewer", "event list -o json").expect_code(0).json();

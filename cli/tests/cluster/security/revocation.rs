@@ -106,7 +106,7 @@ fn publication_needs_a_trusted_signature_and_spares_the_quorum() {
 
     site.shell.run("cp m2/server-cert.pem old-m2; cp m3/server-cert.pem old-m3");
     site.shell.run("tidewater cert revoke --no-publish --ca ca --cert old-m2");
-    let second = format!("{AS_ALICE} cert revoke --ca ca --cert old-m3");
+    let second = format!("{AS_ALICE} cert revoke --ca ca --cert old-m3 --yes");
     // If m2 was the leader, the cluster is unavailable until the others have elected one.
     let answer = || site.shell.code_of(&second).filter(|&code| code != 5).ok_or_else(String::new);
     let answer =

@@ -46,11 +46,11 @@ fn the_commands_of_the_policy_guide_run() {
         "snapshot"
     );
     assert!(!ready(&ok(cluster, "snapshot list prod/web"), "standard").is_empty());
-    let renamed = run(cluster, "volume rename prod/web web").expect_code(0);
-    assert!(renamed.stderr.contains("no longer covers"), "{}", renamed.stderr);
+    refused(cluster, "volume rename prod/web web", 4, "would stop protecting it");
+    ok(cluster, "volume rename prod/web web --force");
     refused(cluster, "volume rename web prod/web", 1, "will cover the volume again");
     ok(cluster, "volume rename web prod/web --confirm web");
-    ok(cluster, "volume rename prod/web web");
+    ok(cluster, "volume rename prod/web web --force");
 
     pinned(cluster, "policy create", "many");
     thread::scope(|scope| {
@@ -77,6 +77,31 @@ fn the_commands_of_the_policy_guide_run() {
         "{}",
         replaced.stderr
     );
+}
+
+#[test]
+fn a_frequent_policy_keeps_its_recent_snapshots_by_default() {
+    let mut cluster = Cluster::start(spec(1)).unwrap();
+    ok(&cluster, "volume create v --size 1MiB --replicas 1");
+    ok(&cluster, "policy create often --volume v --every 1s");
+    await_output(&mut cluster, "snapshot list v", |list| ready(list, "often").len() >= 6);
+
+    ok(&cluster, "policy create later --volume w");
+    assert_eq!(ok(&cluster, "policy set later --every 15m")["keep"]["last"], 24);
+    let chosen = ok(&cluster, "policy create chosen --volume x --every 15m --keep-last 2");
+    assert_eq!(chosen["keep"]["last"], 2);
+}
+
+#[test]
+fn a_schedule_that_would_delete_snapshots_needs_confirmation() {
+    let mut cluster = Cluster::start(spec(1)).unwrap();
+    ok(&cluster, "volume create v --size 1MiB --replicas 1");
+    ok(&cluster, "snapshot schedule set v --every 1s --keep 100");
+    let count = |list: &Value| list["items"].as_array().map_or(0, Vec::len);
+    await_output(&mut cluster, "snapshot list v", |list| count(list) >= 3);
+    refused(&cluster, "snapshot schedule set v --every 1d --keep 1", 1, "not confirmed");
+    ok(&cluster, "snapshot schedule set v --every 1d --keep 1 --confirm v");
+    await_output(&mut cluster, "snapshot list v", |list| count(list) == 1);
 }
 
 #[test]

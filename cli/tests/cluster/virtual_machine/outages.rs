@@ -58,7 +58,7 @@ fn a_restarted_gateway_releases_a_renamed_volume_and_a_snapshot_after_their_clie
         client
     });
     assert!(gateway.stop().success());
-    shell.run("tidewater volume rename web renamed");
+    shell.run("tidewater volume rename web renamed --force");
     let _gateway = shell.start(GATEWAY);
     shell.await_code("sleep 0.5; grep -q 'cannot reach the cluster' other.log", 0);
     let attachments = "sleep 0.3; tidewater attach list -o name >held; test $(wc -l <held)";

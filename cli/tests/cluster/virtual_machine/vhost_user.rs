@@ -89,7 +89,8 @@ fn sockets_are_requested_restored_and_subject_to_admission() {
     ));
 
     // The first client was cut off. It must get a failing disk instead of waiting for a name that is gone.
-    shell.run("tidewater volume rename prod/web other 2>&1 | grep 'loses its disk'");
+    assert_eq!(shell.code_of("tidewater volume rename prod/web other"), Some(4));
+    shell.run("tidewater volume rename prod/web other --force");
     let _gateway = start();
     assert!(open("prod%2Fweb", false).is_ok());
 }

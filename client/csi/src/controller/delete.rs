@@ -77,7 +77,7 @@ async fn hide(backend: &Backend, volume: &rpc::Volume) -> Result<(), Status> {
     if backend.names.is_deleted(name) {
         return Ok(());
     }
-    let none = rpc::SnapshotSchedule { volume: name.clone(), every_ms: 0, keep: 0 };
+    let none = rpc::SnapshotSchedule { volume: name.clone(), ..Default::default() };
     let removed = backend.cluster.set_snapshot_schedule(none).await;
     removed.map_err(|error| of_meta(&format!("end the snapshot schedule of {name:?}"), &error))?;
     let none = rpc::AssignPolicyRequest { volume: name.clone(), policy: String::new() };
@@ -98,7 +98,7 @@ async fn trash(backend: &Backend, name: &str, keep: Duration) -> Result<(), Stat
     let failed = |error| of_meta(&format!("delete volume {name:?}"), &error);
     // 0 would select the default. With 1 s, the cluster purges the volume even if this process dies first.
     let keep_seconds = keep.as_secs().max(1);
-    let request = rpc::DeleteVolumeRequest { name: name.to_owned(), keep_seconds };
+    let request = rpc::DeleteVolumeRequest { name: name.to_owned(), keep_seconds, volume_id: 0 };
     let deleted = found(backend.cluster.delete_volume(request).await).map_err(failed)?;
     if let Some(volume) = deleted.filter(|_| keep.is_zero()) {
         let request = rpc::PurgeVolumeRequest { id: volume.id };

@@ -85,7 +85,13 @@ impl Backend {
     }
 
     async fn rename(&self, name: &str, to: &str) -> Result<rpc::Volume, Status> {
-        let request = rpc::RenameVolumeRequest { name: name.to_owned(), to: to.to_owned() };
+        // A deleted volume must leave its policies, and its snapshots may still have readers.
+        let request = rpc::RenameVolumeRequest {
+            name: name.to_owned(),
+            to: to.to_owned(),
+            volume_id: 0,
+            force: true,
+        };
         let renamed = self.cluster.rename_volume(request).await;
         renamed.map_err(|error| of_meta(&format!("rename volume {name:?} to {to:?}"), &error))
     }

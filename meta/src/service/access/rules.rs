@@ -130,6 +130,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Certificates", "SetIssuer" | "GetIssuer" | "IssueCertificate") => only(ADMIN),
         ("Certificates", "ListCertificates" | "RevokeCertificates") => only(ADMIN),
+        ("Certificates", "ListCertificateHolders") => only(ADMIN),
         // The handler limits this to the certificates of the caller and its host.
         ("Certificates", "RenewCertificate") => only(ANY),
         ("Certificates", "OfferIssuerKey") => only(USE),
@@ -227,7 +228,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         // The snapshots of admins and schedules must survive a program that destroys its own data.
         ("Snapshots", "DeleteSnapshot") => {
-            or_program!(ADMIN, |s, r: SnapshotRequest| s.delete_snapshot(&r))
+            or_program!(ADMIN, |s, r: DeleteSnapshotRequest| s.delete_snapshot(&r))
         }
         ("Snapshots", "CloneSnapshot" | "SetSnapshotSchedule") => only(ADMIN),
         ("Snapshots", "ListSnapshotSchedules") => only(READ),

@@ -212,7 +212,10 @@ impl Scope<'_> {
         if request.force { self.session(session) } else { self.hold_session(session) }
     }
 
-    pub(super) fn delete_snapshot(&self, request: &rpc::SnapshotRequest) -> Result<(), Denial> {
+    pub(super) fn delete_snapshot(
+        &self,
+        request: &rpc::DeleteSnapshotRequest,
+    ) -> Result<(), Denial> {
         self.volume(&request.volume)?;
         let found = self.state.snapshot_named(&request.volume, &request.name);
         let (key, row) = found.map_err(|rejected| Denial::Absent(rejected.into()))?;

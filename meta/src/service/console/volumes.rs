@@ -149,6 +149,7 @@ fn detail(console: &Console, name: &str) -> Result<rpc::VolumeDetail, Rejected> 
     let sources =
         Sources { console, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
     let schedule = state.snapshots.schedules.get(&id).map(|schedule| rpc::SnapshotSchedule {
+        volume_id: id.0,
         volume: row.name.clone(),
         every_ms: schedule.every_ms,
         keep: schedule.keep,

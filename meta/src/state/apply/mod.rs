@@ -56,6 +56,7 @@ use super::{
     State,
     command::{Command, Proposal},
     outcome::{Outcome, Rejected},
+    precondition::Precondition,
     rows::Counters,
     table::Single,
 };
@@ -88,6 +89,11 @@ impl Step<'_> {
         let records: Vec<_> = self.state.segments_of(volume, 0).cloned().collect();
         records.into_iter().map(Arc::unwrap_or_clone)
     }
+}
+
+fn guarded(step: &mut Step<'_>, preconditions: &[Precondition], command: &Command) -> Outcome {
+    preconditions.iter().try_for_each(|precondition| precondition.check(step.state))?;
+    apply(step.state, step.revision, &Proposal { now_ms: step.now_ms, command: command.clone() })
 }
 
 /// Applies the command at log index `revision`.
@@ -161,6 +167,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         }
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
+        Command::Guarded { preconditions, command } => guarded(step, preconditions, command),
         Command::Job(op) => job::apply(step, op),
         Command::Backup(op) => backup::apply(step, op),
         Command::Join(op) => join::apply(step, op),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{ids::VolumeId, rpc::PolicySettings};
+use tidewater_proto::{ids::VolumeId, protection::KEPT_MAX, rpc::PolicySettings};
 
 use super::{Step, events::Note, snapshot, volumes};
 use crate::state::{
@@ -24,8 +24,6 @@ const TEXT_BYTES_MAX: usize = 768;
 const TIMES_MAX: usize = 48;
 const MINUTES_PER_DAY: u32 = 1_440;
 const EVERY_MS_MAX: u64 = 366 * 86_400_000;
-/// Leaves a volume room for the next snapshot, the base of its backups and a few manual snapshots.
-const KEPT_MAX: u64 = 250;
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     match op {

@@ -20,7 +20,9 @@ use crate::{
             LearnerSource, Proposal, Terms,
         },
         erasure::{self, Change},
-        handover, layout, migration, quota,
+        handover, layout, migration,
+        precondition::Precondition,
+        quota,
         rows::{AttachMode, AttachmentRow, Holder, Liveness},
         table::Single,
     },
@@ -47,6 +49,14 @@ enum Step {
 
 fn name() -> impl Strategy<Value = String> {
     prop::sample::select(&NAMES[..]).prop_map(str::to_owned)
+}
+
+fn guarded_rename(name: String, to: String, id: VolumeId) -> Command {
+    let preconditions = vec![
+        Precondition::Volume { name: name.clone(), id: id.0 },
+        Precondition::HarmlessRename { name: name.clone(), to: to.clone() },
+    ];
+    Command::Guarded { preconditions, command: Command::RenameVolume { name, to }.into() }
 }
 
 /// Sets a volume's IOPS target, or clears its SLO.
@@ -199,6 +209,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (1_u64..9, prop::option::of((name(), name()))).prop_map(|(s, to)| Step::Fixed(Command::AttributeAttachment { session: SessionId(s), to })),
         1 => (name(), 1_u64..4).prop_map(|(name, request)| Step::Fixed(Command::GrowVolume { name, added_bytes: MIB, request })),
         1 => name().prop_map(|name| Step::Fixed(Command::DeleteVolume { name, keep_ms: 1 })),
+        1 => (name(), name(), id.clone()).prop_map(|(name, to, id)| Step::Fixed(guarded_rename(name, to, id))),
         1 => id.clone().prop_map(|id| Step::Fixed(Command::RestoreVolume { id, name: String::new() })),
         1 => id.clone().prop_map(|id| Step::Fixed(Command::PurgeVolume { id, deletion: None })),
         1 => (id, 1_u64..200, 0_u64..9).prop_map(|(id, at, waited_ms)| Step::Fixed(Command::AgeTrash { id, deletion: Revision(at), waited_ms })),

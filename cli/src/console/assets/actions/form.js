@@ -13,10 +13,12 @@ const PREVIEW_DELAY_MS = 100;
 /** Ends the CLI's usage errors, and does not apply to a form. */
 const HELP_HINT = "For more information, try '--help'.";
 const UNKNOWN = "The action may still take effect; see Jobs and Events before you repeat it.";
+const UNIDENTIFIED = "error: the cluster did not answer when this form was opened\nNothing was changed; open it again.";
 
-/** @type {(action: Action, values: Values, ids: Values, report: (text: string) => void) => Promise<Outcome>} */
+/** @type {(action: Action, values: Values, ids: Values | null, report: (text: string) => void) => Promise<Outcome>} */
 async function execute({ id }, values, ids, report) {
   let command = "";
+  if (!ids) return { succeeded: false, command, stdout: "", stderr: UNIDENTIFIED };
   try {
     const started = await post(`start/${id}?${queryString(ids)}`, values);
     command = started.command;
@@ -35,7 +37,7 @@ async function execute({ id }, values, ids, report) {
 class ActionForm {
   #action;
   #preset;
-  /** The objects that the form was opened for, whose names may pass to others. @type {Promise<Values>} */
+  /** The objects that the form was opened for, whose names may pass to others. @type {Promise<Values | null>} */
   #ids;
   #command = commandText("");
   #result = element("pre", { role: "alert" });
@@ -49,8 +51,8 @@ class ActionForm {
   constructor(action, preset) {
     this.#action = action;
     this.#preset = preset;
-    // A form that opens during an outage can rely only on the names.
-    this.#ids = post(`identify/${action.id}`, preset.fixed).catch(() => ({}));
+    // A form that opens during an outage has only the names, which are not enough to destroy anything.
+    this.#ids = post(`identify/${action.id}`, preset.fixed).catch(() => (destroys(action) ? null : {}));
     const style = `button primary ${destroys(action) ? "danger" : ""}`;
     this.#submit = element("button", { type: "submit", class: style }, action.title);
     const content = [

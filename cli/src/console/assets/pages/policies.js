@@ -23,8 +23,6 @@ function createButton(text, volume, style) {
     policy,
     volume,
     schedule: "1h",
-    "keep-hourly": "24",
-    "keep-daily": "14",
     "time-zone": Intl.DateTimeFormat().resolvedOptions().timeZone,
   };
   return actionButton(text, "policy-create", { suggested, choices: repositoryChoices() }, style);

@@ -1,0 +1,24 @@
+//! Binds a command that the console runs to the objects that its form was opened for.
+
+use std::collections::BTreeMap;
+
+use crate::failure::{Code, Failure};
+
+/// Holds a JSON object with the ids that the form's names had, by field.
+pub(crate) const VARIABLE: &str = "TIDEWATER_FORM_IDS";
+
+/// Fails if the command belongs to a form in which `name` had another id. The caller must put `id` into its request.
+pub(super) fn check(field: &str, name: &str, id: u64) -> Result<(), Failure> {
+    let Ok(text) = std::env::var(VARIABLE) else { return Ok(()) };
+    let ids: BTreeMap<String, String> = serde_json::from_str(&text)
+        .map_err(|error| Failure::new(Code::Usage, format!("invalid {VARIABLE}: {error}")))?;
+    if ids.get(field).is_none_or(|expected| *expected == id.to_string()) {
+        return Ok(());
+    }
+    Err(outdated(field, name))
+}
+
+pub(crate) fn outdated(field: &str, name: &str) -> Failure {
+    let message = format!("{name:?} no longer names the {field} that this form was opened for");
+    Failure::new(Code::Conflict, message).hint("nothing was changed; open the form again")
+}
