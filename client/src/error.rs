@@ -31,6 +31,8 @@ pub enum Kind {
     Busy,
     /// A gateway's read-modify-write repeatedly conflicted with other writers of the block.
     Contended,
+    /// The destination of a [handover](crate::Handover) may not write yet, because the source still uses the volume.
+    SourceActive,
     /// The cluster has no space for the write.
     NoSpace,
     /// Stored or received bytes do not match their checksum (INV-SUM).
@@ -94,9 +96,12 @@ impl BlockError {
     /// Returns whether and how the operation should be retried.
     pub fn retry(&self) -> RetryHint {
         match self.kind {
-            Kind::TimedOut | Kind::Busy | Kind::Contended | Kind::NoSpace | Kind::Lost => {
-                RetryHint::Later
-            }
+            Kind::TimedOut
+            | Kind::Busy
+            | Kind::Contended
+            | Kind::SourceActive
+            | Kind::NoSpace
+            | Kind::Lost => RetryHint::Later,
             Kind::Fenced | Kind::Closed | Kind::Forgotten => RetryHint::Reopen,
             Kind::Corrupt
             | Kind::Unaligned
@@ -111,11 +116,12 @@ impl BlockError {
 
     /// Returns the closest Linux `errno` value.
     pub fn errno(&self) -> i32 {
-        use libc::{EAGAIN, EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, ETIMEDOUT};
+        use libc::{EAGAIN, EBUSY, EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, ETIMEDOUT};
         match self.kind {
             Kind::Fenced | Kind::Closed | Kind::NoVolume => ESHUTDOWN,
             Kind::TimedOut => ETIMEDOUT,
             Kind::Busy | Kind::Contended => EAGAIN,
+            Kind::SourceActive => EBUSY,
             Kind::NoSpace => ENOSPC,
             Kind::Unaligned | Kind::OutOfRange | Kind::Refused => EINVAL,
             Kind::ReadOnly => EPERM,
@@ -144,6 +150,10 @@ impl fmt::Display for BlockError {
             Kind::TimedOut => "timed out",
             Kind::Busy => "the queue is full",
             Kind::Contended => "too many conflicting writes to the block",
+            Kind::SourceActive => {
+                "the handover's source still uses the volume (migrate without copying this disk; if the guest has \
+                 already moved, stop the source's QEMU), so the write was refused"
+            }
             Kind::NoSpace => "no space left",
             Kind::Corrupt => "data does not match its checksum",
             Kind::Lost => "an acknowledged write was lost before it was flushed",

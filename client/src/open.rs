@@ -132,6 +132,17 @@ pub(crate) struct IoOptions {
     /// The attached clone, if the session reads one of its ancestors.
     pub(crate) for_clone: Option<VolumeId>,
     pub(crate) keeps_loss: bool,
+    pub(crate) copy_guard: CopyGuard,
+}
+
+/// A session's protection against a migration that copies the volume onto itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyGuard {
+    Off,
+    /// As a destination, the session examines its writes before it claims the lock.
+    Destination,
+    /// As a source, it also keeps the lock until its requests have stopped.
+    BothSides,
 }
 
 impl Open {
@@ -155,6 +166,7 @@ impl Open {
                 ignores_limits: false,
                 for_clone: None,
                 keeps_loss: false,
+                copy_guard: CopyGuard::Off,
             },
             access: Access::Plain,
             resume_file: None,
@@ -296,10 +308,20 @@ impl Open {
     /// announced. Reads then see that holder's writes, so the caller must not cache them.
     ///
     /// The lock moves at this handle's first write, or when the holder detaches. The holder's operations then fail with
-    /// [`Fenced`](crate::Kind::Fenced). Closing this handle earlier cancels the handover.
+    /// [`Fenced`](crate::Kind::Fenced). Closing this handle earlier cancels the handover. If the holder is a gateway whose
+    /// client is still sending requests, writes fail with [`SourceActive`](crate::Kind::SourceActive) until it detaches.
     #[must_use]
     pub fn accepting_handover(mut self) -> Self {
         self.conflicts.accepts_handover = true;
+        self
+    }
+
+    /// For a destination that serves a virtual machine: ignores writes that change nothing, and fails those that look
+    /// like a copy of the volume onto itself, while the source is attached.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusing_copies(mut self) -> Self {
+        self.io.copy_guard = CopyGuard::Destination;
         self
     }
 

@@ -21,7 +21,7 @@ use crate::table::{
 };
 
 const LIMIT: Duration = Duration::from_mins(2);
-/// Stands for the time in which the guest's memory is copied.
+/// Stands for the time in which the guest's memory is copied. A source yields only after a second without requests.
 const COPY_TIME: Duration = Duration::from_secs(1);
 const BLOCK_BYTES: usize = 4096;
 
@@ -73,9 +73,9 @@ fn pauses(segments: u64, rounds: u8) -> anyhow::Result<Vec<Duration>> {
         let mut destination = connect(&cluster, to)?;
         let mut block = [0; BLOCK_BYTES];
         destination.read(0, &mut block)?;
-        sleep(COPY_TIME);
         let [last, first] = [(); 2].map(|()| rand::random_range(0..segments) * SEGMENT_BYTES);
         source.write(last, &[round; BLOCK_BYTES], false)?;
+        sleep(COPY_TIME);
 
         let began = Instant::now();
         source.flush()?;
@@ -83,7 +83,7 @@ fn pauses(segments: u64, rounds: u8) -> anyhow::Result<Vec<Duration>> {
             cluster.begin_kill(&[from])?;
         }
         destination.read(last, &mut block)?;
-        destination.write(first, &block, true)?;
+        destination.write(first, &[!round; BLOCK_BYTES], true)?;
         pauses.push(began.elapsed());
 
         ensure!(block == [round; BLOCK_BYTES], "the destination read old data");

@@ -1,6 +1,8 @@
 //! Moves a volume between the gateways of hosts `a` and `b`, and takes it over from a silent host. Each guest is a
 //! `qemu-io` process, which reconnects as QEMU does.
 
+mod copies;
+
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     net::SocketAddr,
@@ -189,7 +191,8 @@ fn the_last_write_of_the_source_survives_a_destination_that_erases_the_volume() 
     for segment in 0..SEGMENTS {
         source.run(&format!("write -P 1 {segment}M 4k"));
     }
-    // QEMU's mirror zeroes its target with many requests at once.
+    // In this order, the requests do not look like the start of a copy.
+    mirror.ask("write -q -z -u 7M 1M");
     for segment in 0..SEGMENTS {
         mirror.ask(&format!("aio_write -q -z -u {segment}M 1M"));
     }

@@ -143,9 +143,6 @@ impl Disk {
     }
 
     async fn perform(&self, volume: &Volume, io: Io) -> Result<IoDone, BlockError> {
-        if self.is_movable && handover::is_redundant(volume, &io).await {
-            return Ok(IoDone::Done);
-        }
         loop {
             match volume.submit(io.clone()).await {
                 Err(error) if error.kind == Kind::NoSpace && self.waits_for_space => {

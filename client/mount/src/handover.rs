@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, future::pending, process::Stdio};
 
-use tidewater_client::{BlockDeviceExt as _, Io, Volume, rpc::HandoverStage};
+use tidewater_client::{Volume, rpc::HandoverStage};
 
 use crate::{
     error::{Context as _, Result},
@@ -21,17 +21,6 @@ pub(crate) const HANDED_OVER: &str = "the volume was handed over to another host
 /// Whether another host has claimed the lock. The session flushes before it yields.
 pub(crate) fn is_claimed(volume: &Volume) -> bool {
     *volume.handover_stage().borrow() == HandoverStage::Claimed
-}
-
-/// Whether `io` is a destination's write of the data that the volume already has.
-///
-/// swtpm stores the unchanged state of a TPM as soon as it arrives, while the migration can still be cancelled. Such a
-/// write must not take the lock, because the source could then not continue.
-pub(crate) async fn is_redundant(volume: &Volume, io: &Io) -> bool {
-    let Io::Write { offset, data, .. } = io else { return false };
-    let is_incoming = *volume.handover_stage().borrow() == HandoverStage::Incoming;
-    is_incoming
-        && Box::pin(volume.read_at(*offset, data.len() as u32)).await.is_ok_and(|old| old == *data)
 }
 
 /// Drops the destination's page cache when the lock arrives, because the source may have written since it was filled.

@@ -212,7 +212,7 @@ impl Server {
         // The kernel caches blocks and a file system's metadata, which a writer would make stale.
         let excludes_writers = request.read_only || !is_raw;
         let open = if excludes_writers { open.excluding_writers() } else { open };
-        let open = if is_movable { open.accepting_handover() } else { open };
+        let open = if is_movable { open.accepting_handover().refusing_copies() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);
         // A signal must not kill the process while it has an attachment. A later one unmounts the volume at once.

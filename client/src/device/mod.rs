@@ -41,6 +41,15 @@ pub trait LocalBlockDevice: 'static {
     /// Records that a [`Lost`](Kind::Lost) error did not reach its caller, so that the next flush reports it
     /// again.
     fn loss_untold(&self) {}
+
+    /// Announces that the next zeroing is a client's trim, which no copy of a disk sends.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the device cannot be written now.
+    fn prepare_trim(&self) -> impl Future<Output = Result<(), BlockError>> {
+        std::future::ready(Ok(()))
+    }
 }
 
 /// An asynchronous block device that can be shared between threads.

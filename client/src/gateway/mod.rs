@@ -24,7 +24,7 @@
 //    `Incoming` and may read. A is `Outgoing` and still writes. Any other host gets a conflict, which its gateway
 //    passes to its client as a refusal (`WantedExports::failed`), unless a take-over policy fences the holders.
 // 3. While both are attached, A admits only its present client, and B one new client (`Client::check`).
-// 4. B's first write waits until A's session has drained, flushed and yielded the lock, or has been fenced. The
+// 4. B's first change waits until A's session has gone idle, flushed and yielded the lock, or has been fenced. The
 //    sessions do this without the gateway. A's gateway then marks its clients stale (`Attached::note_fence`), and
 //    withdraws the export and disconnects them (`Attached::reconcile`).
 // 5. If a client leaves before that write, its gateway closes the export (`Attached::note_handover`). On A, this

@@ -1,7 +1,7 @@
 //! The session: attaching, the parts that serve an attachment, and ending it.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     rc::Rc,
     sync::{
         Arc,
@@ -31,13 +31,14 @@ use super::{
     ownership::{Exit, Release},
     roster::Registered,
     router::Router,
+    self_copy::Signs,
     watchdog::Watchdog,
 };
 use crate::{
     device::DeviceInfo,
     error::BlockError,
     keys::{Access, Xts},
-    open::{Mode, Open},
+    open::{CopyGuard, Mode, Open},
     stats::VolumeStats,
     throttle::Throttle,
 };
@@ -113,6 +114,8 @@ pub(super) struct Session<D: Dial> {
     pub(super) cipher: Option<Arc<Xts>>,
     /// With [`Open::failing_after_loss`], whether writes have been lost.
     pub(super) loss: Option<Arc<AtomicBool>>,
+    /// `None` without a [`CopyGuard`].
+    pub(super) copy_signs: Option<RefCell<Signs>>,
     heartbeat: Cell<Option<Heartbeat>>,
     /// The timeout ticker, the map watch, the watchdog and the leases for direct reads.
     background: [AbortHandle; 4],
@@ -221,7 +224,19 @@ impl<D: Dial> Session<D> {
         let slots = Semaphore::new(options.io.queue_depth);
         let heartbeat = Cell::new(heartbeat);
         let cipher = options.access.cipher().map(Arc::new);
-        Ok(Self { attached, lock, router, slots, throttle, cipher, loss, heartbeat, background })
+        let copy_signs = (options.io.copy_guard != CopyGuard::Off).then(RefCell::default);
+        Ok(Self {
+            attached,
+            lock,
+            router,
+            slots,
+            throttle,
+            cipher,
+            loss,
+            copy_signs,
+            heartbeat,
+            background,
+        })
     }
 
     /// Returns the device properties with the latest known volume size.

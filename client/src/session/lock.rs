@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 use tokio::{
     sync::{Mutex, Notify, watch},
-    time::sleep,
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
@@ -28,10 +28,12 @@ use super::{
 };
 use crate::{changes, error::Kind, retry::Event};
 
-/// The leader holds a claim for up to 2.5 s, and 2 s more for its snapshot. A call that times out is repeated.
+/// The leader holds a claim for up to 3 s, and 2 s more for its snapshot. A call that times out is repeated.
 const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(4), total: Duration::from_secs(6) };
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The time without requests after which a source's guest counts as stopped. The leader waits longer for a source.
+const IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Every session has a `Lock`, including readers and shared writers. It is distinct from the volume's exclusive lock.
 pub(super) struct Lock {
@@ -49,6 +51,8 @@ pub(super) struct Lock {
     claiming: Mutex<()>,
     /// Makes [`Self::await_claim`] ask the leader for the stage.
     pub(super) changed: Notify,
+    /// When the last operation other than a flush finished, or else when the session began.
+    pub(super) last_request: Cell<Instant>,
 }
 
 impl Lock {
@@ -61,8 +65,20 @@ impl Lock {
         let session = SessionId(own.session);
         let ownership = Cell::new(Ownership::new(own));
         let stage = watch::Sender::new(own.handover());
+        let last_request = Cell::new(Instant::now());
         let (fenced, claiming, changed) = Default::default();
-        Self { session, volume, control, target, ownership, fenced, stage, claiming, changed }
+        Self {
+            session,
+            volume,
+            control,
+            target,
+            ownership,
+            fenced,
+            stage,
+            claiming,
+            changed,
+            last_request,
+        }
     }
 
     pub(super) fn ownership(&self) -> Ownership {
@@ -110,17 +126,30 @@ impl Lock {
         // The leader answers after a bounded wait, even if some primary has yet to fence the source.
         while self.step(Input::Write) == State::Claiming {
             let answer = async { self.meta()?.call_service(CALL, call).await }.await;
+            if self.ownership().stage == Stage::Incoming
+                && answer.as_ref().is_err_and(|error| error.code == MetaCode::Conflict)
+            {
+                return Err(Kind::SourceActive);
+            }
             self.take_answer(Call::Claim, answer).await;
         }
         if self.is_fenced() { Err(Kind::Fenced) } else { Ok(()) }
     }
 
     /// The source's side: returns true when another host has claimed the lock, or false when this session has ended.
-    pub(super) async fn await_claim(&self) -> bool {
+    ///
+    /// With `has_requests`, which reports operations in flight, the session declines a claim unless it is idle.
+    pub(super) async fn await_claim(&self, has_requests: Option<impl Fn() -> bool>) -> bool {
         loop {
             // Between handovers no call is open at the leader. The map's watch signals the next announcement.
             if self.ownership().stage == Stage::None {
                 self.changed.notified().await;
+            }
+            if let Some(has_requests) = &has_requests
+                && self.ownership().stage == Stage::Claimed
+                && !Box::pin(self.may_yield(has_requests)).await
+            {
+                continue;
             }
             if let state @ (State::Draining | State::Ended) = self.step(Input::OfferDrain) {
                 return state == State::Draining;
@@ -132,6 +161,40 @@ impl Lock {
             }
             self.take_answer(Call::Watch, answer).await;
         }
+    }
+
+    /// Waits until the session has been idle for [`IDLE_TIME`], and declines the claim if it has a request meanwhile.
+    /// Returns false if the claim no longer stands, or if the leader has not confirmed it.
+    async fn may_yield(&self, has_requests: impl Fn() -> bool) -> bool {
+        let last_request = self.last_request.get();
+        sleep_until(last_request + IDLE_TIME).await;
+        if self.last_request.get() != last_request || has_requests() {
+            return !self.decline().await;
+        }
+        // The destination may have left meanwhile, and an overtaken answer may show a claim that was declined.
+        let answer = self.watch(Stage::None).await;
+        let is_confirmed = answer.as_ref().is_ok_and(|own| own.handover() == Stage::Claimed);
+        self.take_answer(Call::Watch, answer).await;
+        is_confirmed || self.is_fenced()
+    }
+
+    /// Returns whether the session keeps its lock. Below feature level 6, the leader moves the lock in any case.
+    async fn decline(&self) -> bool {
+        let request = rpc::AttachmentRequest { session: self.session.0 };
+        let call =
+            |channel| async move { AttachmentsClient::new(channel).decline_claim(request).await };
+        while !self.is_fenced() {
+            match async { self.meta()?.call_service(CALL, call).await }.await {
+                Ok(own) => {
+                    tracing::warn!(volume = %self.volume, "another host has tried to write while this host's client is running; keeping the volume until that client disconnects");
+                    self.step(Input::Answer(Call::Watch, &own));
+                    return true;
+                }
+                Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
+                Err(_) => break,
+            }
+        }
+        false
     }
 
     /// Returns the attachment once its stage is no longer `known`, or at once for [`Stage::None`].

@@ -34,6 +34,7 @@ mod reports;
 mod resume;
 mod roster;
 mod router;
+mod self_copy;
 pub(crate) mod shared_meta;
 #[cfg(test)]
 mod sim;

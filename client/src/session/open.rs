@@ -72,7 +72,7 @@ impl LocalVolume {
         }
         // Any exclusive holder can become a source, including one that starts as a destination.
         if options.mode == Mode::Exclusive {
-            opened.follow_handovers(options.io.queue_depth);
+            opened.follow_handovers(options.io);
         }
         Ok(opened)
     }

@@ -4,9 +4,10 @@
 //! has announced. The meta leader refuses any other second writer, unless that fences the first by a take-over.
 //!
 //! 1. The destination attaches beside the source, as [`State::Incoming`]. It reads, and the source still writes.
-//! 2. The destination's first write waits while the session calls `ClaimLock`: [`State::Claiming`].
-//! 3. The source's watch reports the claim. The source finishes its requests and flushes: [`State::Draining`].
-//! 4. The source ends and yields. If it takes over 500 ms, the leader removes it and raises the fencing token instead.
+//! 2. The destination's first change waits while the session calls `ClaimLock`: [`State::Claiming`].
+//! 3. The source's watch reports the claim. A gateway whose client is still running declines, which fails the write. Any
+//!    other source finishes its requests and flushes: [`State::Draining`].
+//! 4. The source ends and yields. If it takes over 2 s, the leader removes it and raises the fencing token instead.
 //! 5. Once no write of the source can take effect, the attachment is `ready` (INV-HANDOVER). The leader then tries to
 //!    snapshot the volume, and answers the claim. The destination is [`State::Holding`], and its write proceeds.
 //!
@@ -23,7 +24,7 @@ use tidewater_proto::{
 pub(super) enum State {
     /// A destination that has not tried to write.
     Incoming,
-    /// A destination whose writes wait for the answer to its claim.
+    /// A destination whose writes need a successful claim.
     Claiming,
     /// The initial state of every session except a destination, including readers. Primaries refuse a replaced session's token.
     Holding,

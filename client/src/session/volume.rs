@@ -34,6 +34,7 @@ use super::{
     ownership::{Call, Exit, Input},
     resume::ResumeFile,
     router::{IsMetadata, PartDone},
+    self_copy::Prepared,
     sockets::Sockets,
     unflushed::Unflushed,
 };
@@ -42,7 +43,7 @@ use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
     error::{BlockError, Kind, Outcome},
     offload::Offload,
-    open::Open,
+    open::{CopyGuard, IoOptions, Open},
     split::{Cut, Part},
     stats::{Op, VolumeStats},
 };
@@ -112,13 +113,17 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// The source's side of a handover: starts the task that closes the volume when a destination claims its lock.
-    pub(super) fn follow_handovers(&self, queue_depth: usize) {
+    pub(super) fn follow_handovers(&self, options: IoOptions) {
+        let queue_depth = options.queue_depth;
+        let may_decline = options.copy_guard == CopyGuard::BothSides;
         // The task must not keep the heartbeats of a dropped session going.
         let session = Rc::downgrade(&self.session);
         let lock = Rc::clone(&self.session.lock);
         let unflushed = Rc::clone(&self.unflushed);
         spawn_local(async move {
-            let must_drain = lock.await_claim().await;
+            let has_requests =
+                || session.upgrade().is_some_and(|own| own.slots.available_permits() < queue_depth);
+            let must_drain = lock.await_claim(may_decline.then_some(has_requests)).await;
             let Some(session) = session.upgrade().filter(|_| must_drain) else { return };
             let layer = Layer { session, parent: None };
             let volume = Self { layer, unflushed, resume_file: None };
@@ -218,10 +223,18 @@ impl<D: Dial> LocalVolume<D> {
             // The destination of a handover reads at once, but must take the lock from the source before it writes.
             if self.session.lock.ownership().needs_claim()
                 && !matches!(io, Io::Read { .. } | Io::Extents { .. } | Io::Flush)
-                && let Err(kind) = Box::pin(self.claim_lock()).await
             {
-                self.stats().record(op, len, started.elapsed(), false);
-                return Err(BlockError::refused(kind, offset, len));
+                match Box::pin(self.prepare_write(&io)).await {
+                    Ok(Prepared::HasLock) => {}
+                    Ok(Prepared::Unchanged) => {
+                        self.stats().record(op, len, started.elapsed(), true);
+                        return Ok(IoDone::Done);
+                    }
+                    Err(kind) => {
+                        self.stats().record(op, len, started.elapsed(), false);
+                        return Err(BlockError::refused(kind, offset, len));
+                    }
+                }
             }
             let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
                 slot
@@ -249,13 +262,14 @@ impl<D: Dial> LocalVolume<D> {
             if result.as_ref().is_err_and(|error| error.outcome == Outcome::Unknown) {
                 self.session.lock.step(Input::WriteInDoubt);
             }
-            self.stats().record(op, len, started.elapsed(), result.is_ok());
+            let finished = Instant::now();
+            // QEMU flushes once more after it has stopped its guest.
+            if op != Op::Flush {
+                self.session.lock.last_request.set(finished);
+            }
+            self.stats().record(op, len, finished - started, result.is_ok());
             result
         }
-    }
-
-    async fn claim_lock(&self) -> Result<(), Kind> {
-        timeout(self.io_timeout(), self.session.lock.claim()).await.unwrap_or(Err(Kind::TimedOut))
     }
 
     /// Dispatches an operation. Uncommon paths are boxed to keep the future small for single-part reads and
@@ -526,6 +540,13 @@ impl<D: Dial> LocalBlockDevice for LocalVolume<D> {
 
     fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
         self.clone().run(io)
+    }
+
+    async fn prepare_trim(&self) -> Result<(), BlockError> {
+        if !self.session.lock.ownership().needs_claim() {
+            return Ok(());
+        }
+        Box::pin(self.take_lock(false)).await.map_err(|kind| BlockError::refused(kind, 0, 0))
     }
 
     fn loss_untold(&self) {

@@ -1,6 +1,6 @@
 //! Takes and expires the snapshots between a source's last write and a destination's first.
 //!
-//! A migration that copies a volume onto itself overwrites the volume, and looks like any other handover.
+//! Sessions recognise a migration that copies a volume onto itself only by its pattern, so a miss must be reversible.
 
 use std::{collections::BTreeMap, time::Duration};
 

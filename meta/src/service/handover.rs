@@ -14,14 +14,17 @@ use crate::{
     state::{
         State,
         command::Command,
-        handover::Op,
+        handover::{Op, Stage},
         outcome::{Applied, Rejected},
+        rows::AttachmentRow,
     },
 };
 
-/// Time for a source to finish its requests and yield, before it is fenced.
-const YIELD_TIME: Duration = Duration::from_millis(500);
-/// The longest wait for a change. With [`YIELD_TIME`], it is shorter than the client's RPC timeout.
+/// Time for a source to decline or yield, before it is fenced. A gateway first watches its client for up to a second.
+const YIELD_TIME: Duration = Duration::from_secs(2);
+/// The longest wait for the fencing of a source. With [`YIELD_TIME`], it is shorter than the client's RPC timeout.
+const FENCE_WAIT: Duration = Duration::from_secs(1);
+/// The longest wait for any other change.
 const WAIT: Duration = Duration::from_secs(2);
 
 /// Waits until the state `is_reached`, or for `limit`.
@@ -95,12 +98,18 @@ pub(super) async fn claim_lock(
     request: rpc::AttachmentRequest,
 ) -> Reply<rpc::Attachment> {
     let session = SessionId(request.session);
-    let has_moved = |now: rpc::Attachment| now.handover() != rpc::HandoverStage::Incoming;
+    let is_pending = move |state: &State| {
+        let destination = state.attachments.get(&session).filter(|row| row.is_incoming());
+        let handover = destination.and_then(|row| state.handover(row.volume));
+        handover.is_some_and(|handover| handover.stage != Stage::Declined)
+    };
     consensus.propose(Command::Handover(Op::Claim { session, force: false })).await?;
-    if !has_moved(await_attachment(consensus, session, YIELD_TIME, has_moved).await?) {
+    wait(consensus, YIELD_TIME, move |state| !is_pending(state)).await?;
+    // This command is rejected if the source has declined, however late.
+    if consensus.view().state.attachments.get(&session).is_some_and(AttachmentRow::is_incoming) {
         consensus.propose(Command::Handover(Op::Claim { session, force: true })).await?;
     }
-    let attachment = await_attachment(consensus, session, WAIT, |now| now.ready).await?;
+    let attachment = await_attachment(consensus, session, FENCE_WAIT, |now| now.ready).await?;
     if attachment.ready {
         let consensus = Arc::clone(consensus);
         let snapshotter = Arc::clone(snapshotter);
@@ -108,6 +117,16 @@ pub(super) async fn claim_lock(
         run_to_completion(preserve).await?;
     }
     Ok(attachment)
+}
+
+pub(super) async fn decline_claim(
+    consensus: &Consensus,
+    request: rpc::AttachmentRequest,
+) -> Reply<rpc::Attachment> {
+    let session = SessionId(request.session);
+    consensus.propose(Command::Handover(Op::Decline { session })).await?;
+    await_attachment(consensus, session, WAIT, |now| now.handover() != rpc::HandoverStage::Claimed)
+        .await
 }
 
 pub(super) async fn yield_lock(

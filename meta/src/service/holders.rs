@@ -10,7 +10,9 @@ use tidewater_proto::{
 
 use super::{
     attachments,
-    handover::{announce_handover, claim_lock, watch_handover, withdraw_handover, yield_lock},
+    handover::{
+        announce_handover, claim_lock, decline_claim, watch_handover, withdraw_handover, yield_lock,
+    },
     snapshot, unary_service, wire,
 };
 use crate::{
@@ -35,6 +37,7 @@ unary_service! {
     withdraw_handover(consensus; HandoverRequest) -> Empty;
     watch_handover(consensus; WatchHandoverRequest) -> Attachment;
     claim_lock(consensus, snapshotter; AttachmentRequest) -> Attachment;
+    decline_claim(consensus; AttachmentRequest) -> Attachment;
     yield_lock(consensus; AttachmentRequest) -> Empty;
     open_ancestor(consensus; AncestorRequest) -> AttachReply;
     get_ancestor(consensus; AncestorRequest) -> Attachment;

@@ -71,7 +71,7 @@ pub(super) fn attachment(state: &State, a: &AttachmentRow) -> rpc::Attachment {
         None => rpc::HandoverStage::None,
         Some(_) if a.is_incoming() => rpc::HandoverStage::Incoming,
         Some(Stage::Announced) => rpc::HandoverStage::Announced,
-        Some(Stage::Outgoing) => rpc::HandoverStage::Outgoing,
+        Some(Stage::Outgoing | Stage::Declined) => rpc::HandoverStage::Outgoing,
         Some(Stage::Claimed) => rpc::HandoverStage::Claimed,
     };
     let mode = match a.mode {

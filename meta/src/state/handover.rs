@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level::{RELEASE_0_2, RELEASE_0_3},
+    feature_level::{RELEASE_0_2, RELEASE_0_3, RELEASE_0_5},
     ids::{SessionId, VolumeId},
 };
 
@@ -49,6 +49,8 @@ pub(crate) enum Stage {
     Outgoing,
     /// The destination is waiting to write.
     Claimed,
+    /// The source's client was still running at the claim, so the lock moves only when the source detaches.
+    Declined,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +73,10 @@ pub(crate) enum Op {
         session: SessionId,
         force: bool,
     },
+    /// The source rejects the pending claim, and every later one of this handover.
+    Decline {
+        session: SessionId,
+    },
     /// The source detaches, and promises that none of its writes is in flight.
     Yield {
         session: SessionId,
@@ -91,6 +97,7 @@ impl Op {
             | Self::Claim { .. }
             | Self::Yield { .. } => RELEASE_0_2,
             Self::SkipSnapshot { .. } => RELEASE_0_3,
+            Self::Decline { .. } => RELEASE_0_5,
         }
     }
 }

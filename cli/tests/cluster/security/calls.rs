@@ -79,7 +79,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
          Attachments/AnnounceHandover Attachments/WithdrawHandover Attachments/WatchHandover
-         Attachments/ClaimLock Attachments/YieldLock Keys/GetKeys
+         Attachments/ClaimLock Attachments/DeclineClaim Attachments/YieldLock Keys/GetKeys
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -189,6 +189,7 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Watch", WatchRequest { filter: Filter::Volume(volume) }),
         call!("Meta/Detach", DetachRequest { session: session }),
         call!("Meta/Detach", DetachRequest { session: own.session, request: name }),
+        call!("Attachments/DeclineClaim", AttachmentRequest { session: session }),
         call!("Attachments/YieldLock", AttachmentRequest { session: session }),
     ]
 }

@@ -245,6 +245,7 @@ impl<D: LocalBlockDevice> Export<D> {
         if start >= end {
             return Ok(());
         }
+        self.device.prepare_trim().await?;
         self.zero(start, end - start, fua).await
     }
 

@@ -20,7 +20,7 @@ use crate::{
         metrics::GatewayMetrics,
         state::{ExportRecord, StateStore},
     },
-    open::{Intent, Mode, Open},
+    open::{CopyGuard, Intent, Mode, Open},
     session::{CloseError, OpenError, shared_meta},
 };
 
@@ -101,6 +101,7 @@ impl Tasks<'_> {
             open = open.io_timeout(io_timeout);
         }
         open.io.threads = settings.volume_threads;
+        open.io.copy_guard = CopyGuard::BothSides;
         open = settings.key_directory.iter().fold(open, Open::key_directory);
         open.conflicts.take_over_after = settings.take_over_after.filter(|_| may_fence_silent);
         // If this host was announced, the leader attaches it beside the holder instead of reporting a conflict.

@@ -70,6 +70,7 @@ pub(super) fn errno(error: &BlockError) -> Errno {
         Kind::TimedOut
         | Kind::Busy
         | Kind::Contended
+        | Kind::SourceActive
         | Kind::Corrupt
         | Kind::Lost
         | Kind::Forgotten

@@ -168,8 +168,10 @@ impl<D: LocalBlockDevice> Backend<D> {
     /// Logs an error, and returns whether to retry its request. QEMU cannot pause the guest at an error of this device, so
     /// failing the request would turn the guest's file systems read-only.
     fn holds(&self, error: &BlockError) -> bool {
-        let is_held =
-            matches!(error.kind, Kind::NoSpace | Kind::TimedOut | Kind::Busy | Kind::Contended);
+        let is_held = matches!(
+            error.kind,
+            Kind::NoSpace | Kind::TimedOut | Kind::Busy | Kind::Contended | Kind::SourceActive
+        );
         if self.logged_at.get().is_none_or(|at| at.elapsed() >= FAILURES_EVERY) {
             self.logged_at.set(Some(Instant::now()));
             let outcome = if is_held { "is held, and will be retried" } else { "failed" };

@@ -110,7 +110,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "WatchHandover") => {
             or_program!(USE, |s, r: WatchHandoverRequest| s.session(r.session))
         }
-        ("Attachments", "ClaimLock" | "YieldLock") => {
+        ("Attachments", "ClaimLock" | "DeclineClaim" | "YieldLock") => {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
         ("Attachments", "ReleaseSnapshot") => only(ADMIN),

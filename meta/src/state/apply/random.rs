@@ -88,6 +88,7 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
         1 => handover::Op::Expire { volume: VolumeId(id) },
         2 | 3 => handover::Op::Claim { session, force: kind == 3 },
         4 => handover::Op::Yield { session },
+        8 => handover::Op::Decline { session },
         9 => handover::Op::SkipSnapshot { session, cause: String::new() },
         _ => handover::Op::Announce { volume, host, lifetime_ms: 1_000 },
     })

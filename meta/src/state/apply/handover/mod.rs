@@ -33,6 +33,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             Ok(Applied::Done)
         }
         Op::Claim { session, force } => claim(step, *session, *force),
+        Op::Decline { session } => decline(step, *session),
         Op::Yield { session } => {
             let row = attachments::find(step.state, *session)?.clone();
             attachments::end(step, &row, "yielded");
@@ -116,12 +117,31 @@ fn claim(step: &mut Step<'_>, session: SessionId, force: bool) -> Outcome {
     else {
         return Ok(Applied::Unchanged);
     };
+    if step.state.handover(row.volume).is_some_and(|handover| handover.stage == Stage::Declined) {
+        return Err(Rejected::conflict(format!(
+            "host {:?} is still using the volume, and keeps it until its client disconnects",
+            source.holder.host
+        )));
+    }
     if force {
         attachments::end(step, &source, "did not yield");
         settle(step, row.volume, false);
     } else if let Some(handover) = handover_mut(step, row.volume) {
         handover.stage = Stage::Claimed;
     }
+    Ok(Applied::Done)
+}
+
+fn decline(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let id = attachments::volume_of(step.state, session)?;
+    let is_source = step.state.lock_holder(id).is_some_and(|source| source.session == session);
+    if !is_source || step.state.handover(id).is_none_or(|h| h.stage != Stage::Claimed) {
+        return Ok(Applied::Unchanged);
+    }
+    if let Some(handover) = handover_mut(step, id) {
+        handover.stage = Stage::Declined;
+    }
+    record(step, id, "declined");
     Ok(Applied::Done)
 }
 

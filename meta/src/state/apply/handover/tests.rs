@@ -22,6 +22,7 @@ enum Action {
     Resume,
     Claim,
     Seize,
+    Decline,
     Yield,
     Detach,
     Fence,
@@ -35,6 +36,7 @@ struct Model {
     announced: Option<&'static str>,
     incoming: Option<&'static str>,
     is_claimed: bool,
+    is_declined: bool,
 }
 
 impl Model {
@@ -52,6 +54,10 @@ impl Model {
             A::Wait => Self { announced: None, ..self },
             A::Attach if self.writer.is_none() => alone(own),
             A::Attach if self.announced == own => Self { incoming: own, ..alone(self.writer) },
+            A::Claim | A::Seize if self.is_declined => self,
+            A::Decline if self.writer == own && self.is_claimed => {
+                Self { is_claimed: false, is_declined: true, ..self }
+            }
             A::Claim if self.incoming == own => Self { is_claimed: true, ..self },
             A::Seize if self.incoming == own => alone(own),
             A::Yield | A::Detach | A::Fence if self.writer == own => alone(self.incoming),
@@ -98,6 +104,7 @@ fn command(world: &World, action: Action, host: &str) -> Option<Command> {
         Action::Resume => Command::ResumeAttachment { request, process: None },
         Action::Claim => Command::Handover(Op::Claim { session: session?, force: false }),
         Action::Seize => Command::Handover(Op::Claim { session: session?, force: true }),
+        Action::Decline => Command::Handover(Op::Decline { session: session? }),
         Action::Yield => Command::Handover(Op::Yield { session: session? }),
         Action::Detach => Command::Detach { session: session?, force: false },
         Action::Fence => Command::Detach { session: session?, force: true },
@@ -113,6 +120,7 @@ fn action() -> impl Strategy<Value = Action> {
         A::Resume,
         A::Claim,
         A::Seize,
+        A::Decline,
         A::Yield,
         A::Detach,
         A::Fence,
