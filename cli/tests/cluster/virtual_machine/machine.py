@@ -48,14 +48,18 @@ class Request:
 
 
 class Machine:
-    def __init__(self, directory: Path, disk: Path, requests: list[Request], is_incoming: bool) -> None:
+    def __init__(self, directory: Path, disk: Path, requests: list[Request], is_incoming: bool, has_numa: bool) -> None:
         self.directory = directory
         self.requests = requests
         # Every instruction halts the CPU.
         (directory / "bios").write_bytes(b"\xf4" * 65536)
+        memory = "-machine memory-backend=ram -object memory-backend-memfd,id=ram,size=64M,share=on"
+        if has_numa:
+            node = "-object memory-backend-memfd,id=ram{0},size=16M,share=on -numa node,memdev=ram{0} "
+            memory = "".join(map(node.format, range(4)))
         options = f"""
-            -name {disk.stem} -nodefaults -display none -accel tcg -bios bios -m 64 -machine pc,memory-backend=ram
-            -object memory-backend-memfd,id=ram,size=64M,share=on -qmp unix:qmp,server=on,wait=off
+            -name {disk.stem} -nodefaults -display none -accel tcg -bios bios -m 64 -machine pc
+            {memory} -qmp unix:qmp,server=on,wait=off
             -qtest unix:qtest,server=on,wait=off -qtest-log /dev/null -chardev socket,id=disk,path={disk},reconnect=1
             -device vhost-user-blk-pci,chardev=disk,addr=4,num-queues={QUEUES} -global apic-common.vapic=off
             {"-S -incoming defer" if is_incoming else ""}"""

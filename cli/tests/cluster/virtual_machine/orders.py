@@ -54,6 +54,7 @@ def orders() -> Iterator[list[str]]:
     yield ["lose", "pause", "save"]
     yield ["lose", "crash", "save"]
     yield ["pause", "stop", "restart", "resume", "revive", "migrate"]
+    yield ["numa", "pause", "stop", "restart", "resume", "migrate"]
     yield ["stop", "pause", "restart", "resume", "crash", "restart", "migrate"]
 
 
@@ -69,9 +70,10 @@ def may_be_refused(steps: list[str]) -> bool:
 
 
 class Host:
-    def __init__(self, name: str, volume: str, cleanup: ExitStack) -> None:
+    def __init__(self, name: str, volume: str, has_numa: bool, cleanup: ExitStack) -> None:
         self.name = name
         self.volume = volume
+        self.has_numa = has_numa
         self.cleanup = cleanup
         self.directory = Path(volume, name).absolute()
         self.directory.mkdir(parents=True)
@@ -104,7 +106,7 @@ class Host:
 
     def start_machine(self, requests: list[Request], is_incoming: bool) -> Machine:
         disk = tidewater("vm", "socket", self.volume, "--vhost-user-dir", self.directory, "-o", "name").strip()
-        self.machine = Machine(self.directory, Path(disk), requests, is_incoming)
+        self.machine = Machine(self.directory, Path(disk), requests, is_incoming, self.has_numa)
         self.cleanup.callback(self.machine.kill)
         self.machine.connect()
         return self.machine
@@ -122,8 +124,8 @@ class Scenario:
         self.is_moving = False
         self.has_lost_disk = False
         tidewater("volume", "create", volume, "--size", self.size_bytes, "--replicas", 1)
-        self.source = Host("a", volume, cleanup)
-        self.destination = Host("b", volume, cleanup)
+        self.source = Host("a", volume, "numa" in steps, cleanup)
+        self.destination = Host("b", volume, "numa" in steps, cleanup)
         self.source.start_gateway(os.environ["TIDEWATER_PREVIOUS"] if "upgrade" in steps else "tidewater")
         self.destination.start_gateway()
         self.guest = self.source.start_machine([], is_incoming=False)
@@ -176,6 +178,10 @@ class Scenario:
             self.guest.submit(Request(READ, 0, self.blocks[0]))
         if self.source.is_up():
             self.guest.await_answers()
+
+    def numa(self) -> None:
+        """Checks that the guest was started with several blocks of memory."""
+        assert len(self.guest.call("query-memdev")) == 4
 
     def pause(self) -> None:
         self.guest.call("stop")

@@ -234,9 +234,13 @@ impl Client<'_> {
         let deadline = Instant::now() + EXIT_TIME;
         // The export must not close meanwhile.
         let _waiting = OpenSession::new(&export.counters);
-        // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
-        if export.handover() == HandoverStage::Incoming && self.command_line().await.boots_guest() {
-            return Err("another host holds the volume, and this guest is not migrating".to_owned());
+        // libvirt's hook also announces migrations that never start QEMU, such as offline ones. A refused client
+        // does not use up the announcement.
+        if export.handover() == HandoverStage::Incoming
+            && self.command_line().await.cannot_receive_migration()
+        {
+            return Err("another host holds the volume, and this client is not a migrating guest"
+                .to_owned());
         }
         while let Err(why) = self.check(export) {
             if Instant::now() >= deadline {

@@ -7,6 +7,9 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 /// Reading a command line takes the process's memory lock, which a hung page fault can hold.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const IMAGE_TOOLS: [&str; 4] = ["qemu-img", "nbdinfo", "nbdcopy", "nbddump"];
+/// The table has eight regions, and the holes in a PC's address space split the blocks at up to four points.
+const MEMORY_BLOCKS_MAX: usize = 4;
 
 /// The arguments of a process, starting with its executable.
 #[derive(Debug, Default)]
@@ -20,10 +23,20 @@ impl CommandLine {
         Self(String::from_utf8_lossy(&bytes).split('\0').map(str::to_owned).collect())
     }
 
+    fn executable(&self) -> &str {
+        self.0.first().and_then(|path| path.rsplit('/').next()).unwrap_or_default()
+    }
+
+    fn is_virtual_machine(&self) -> bool {
+        let executable = self.executable();
+        executable.starts_with("qemu-system-")
+            || matches!(executable, "qemu-kvm" | "kvm")
+            || self.guest_name().is_some()
+    }
+
     /// The name of the virtual machine. Other programs, such as fio, also have a `--name`.
     pub(super) fn guest_name(&self) -> Option<String> {
-        let executable = self.0.first()?.rsplit('/').next()?;
-        if !executable.starts_with("qemu") && executable != "kvm" {
+        if !self.executable().starts_with("qemu") && self.executable() != "kvm" {
             return None;
         }
         let flags = self.0.windows(2).filter(|pair| matches!(&*pair[0], "-name" | "--name"));
@@ -31,16 +44,18 @@ impl CommandLine {
         name.filter(|name| !name.is_empty())
     }
 
-    /// Whether this is a virtual machine that starts afresh, instead of receiving a migration.
-    pub(super) fn boots_guest(&self) -> bool {
-        self.guest_name().is_some()
-            && !self.0.iter().any(|flag| matches!(flag.as_str(), "-incoming" | "--incoming"))
+    /// Whether this is an image tool, or a virtual machine that starts afresh.
+    pub(super) fn cannot_receive_migration(&self) -> bool {
+        let is_incoming = self.0.iter().any(|flag| matches!(&**flag, "-incoming" | "--incoming"));
+        IMAGE_TOOLS.contains(&self.executable()) || self.is_virtual_machine() && !is_incoming
     }
 
-    /// Whether this is a virtual machine with one block of memory, and no room to plug in more.
-    pub(crate) fn has_plain_memory(&self) -> bool {
+    /// Whether this is a virtual machine whose memory will always fit into the memory table of vhost-user.
+    pub(crate) fn has_few_memory_blocks(&self) -> bool {
         let count = |text: &str| self.0.iter().filter(|word| word.contains(text)).count();
-        self.guest_name().is_some() && count("memory-backend-") == 1 && count("maxmem=") == 0
+        self.is_virtual_machine()
+            && (1..=MEMORY_BLOCKS_MAX).contains(&count("memory-backend-"))
+            && count("maxmem=") == 0
     }
 
     /// Whether `export` is named, and always with a `reconnect-delay`. Without a delay, QEMU fails the requests that
@@ -121,19 +136,32 @@ mod tests {
             ("fio --name job", None),
         ] {
             assert_eq!(line(text).guest_name().as_deref(), name, "{text}");
-            assert_eq!(line(text).boots_guest(), name.is_some(), "{text}");
-            assert!(!line(&format!("{text} -incoming defer")).boots_guest(), "{text}");
         }
     }
 
     #[test]
-    fn memory_is_plain_without_further_blocks_or_slots() {
-        let plain = "kvm -name a -machine memory-backend=m -object memory-backend-memfd,id=m";
-        assert!(line(plain).has_plain_memory());
-        for more in ["-m 1G,slots=9,maxmem=9G", r#"-object {"qom-type":"memory-backend-file"}"#] {
-            assert!(!line(&format!("{plain} {more}")).has_plain_memory(), "{more}");
+    fn image_tools_and_booting_guests_receive_no_migration() {
+        for text in ["kvm -name web", "/bin/qemu-system-x86_64", "qemu-img info", "/bin/nbdinfo"] {
+            assert!(line(text).cannot_receive_migration(), "{text}");
         }
-        assert!(!line("fio").has_plain_memory());
+        for text in ["kvm -name web -incoming defer", "qemu-storage-daemon", "fio --name a", ""] {
+            assert!(!line(text).cannot_receive_migration(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_table_suffices_for_four_blocks_of_memory_without_slots() {
+        let block = r#" -object {"qom-type":"memory-backend-memfd"}"#;
+        for (command, blocks, expected) in [
+            ("kvm -name a -machine memory-backend=m", 1, true),
+            ("qemu-system-x86_64", 4, true),
+            ("qemu-system-x86_64", 5, false),
+            ("kvm -m 1G,slots=9,maxmem=9G", 1, false),
+            ("fio", 1, false),
+        ] {
+            let text = format!("{command}{}", block.repeat(blocks));
+            assert_eq!(line(&text).has_few_memory_blocks(), expected, "{text}");
+        }
     }
 
     #[test]

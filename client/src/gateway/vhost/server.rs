@@ -183,8 +183,11 @@ impl Server {
         let stop = self.stop.clone();
         let admitted = client.connect(target);
         let command = client.command_line().await;
-        let updates =
-            if command.has_plain_memory() { MemoryUpdates::Table } else { MemoryUpdates::Slots };
+        let updates = if command.has_few_memory_blocks() {
+            MemoryUpdates::Table
+        } else {
+            MemoryUpdates::Slots
+        };
         let (_open, export) = match admitted {
             Ok(Admitted::Export(open, export)) => (open, export),
             Ok(Admitted::Stale) => {
