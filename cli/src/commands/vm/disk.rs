@@ -195,7 +195,8 @@ struct Disk {
 }
 
 impl Disk {
-    /// `virsh edit` rejects `<reconnect>` if libvirt does not support it.
+    /// `virsh edit` rejects `<reconnect>` if libvirt does not support it. With `<shareable/>`, a migration that
+    /// copies storage skips the disk. The gateway still admits only one guest.
     fn xml(&self, gateway: &Gateway, has_reconnect: bool) -> String {
         let host = match gateway {
             Gateway::Unix(path) => format!("transport='unix' socket='{}'", escape(path)),
@@ -208,12 +209,13 @@ impl Disk {
   <source protocol='nbd' name='{name}'>
     <host {host}/>{reconnect}
   </source>
-  <target dev='{target}' bus='virtio'/>{read_only}
+  <target dev='{target}' bus='virtio'/>
+  {access}
 </disk>",
             name = escape(&self.volume),
             reconnect = if has_reconnect { &reconnect } else { "" },
             target = self.target,
-            read_only = if self.read_only { "\n  <readonly/>" } else { "" },
+            access = if self.read_only { "<readonly/>" } else { "<shareable/>" },
         )
     }
 

@@ -1,5 +1,5 @@
 //! `tidewater vm hook`: waits for the gateway and the cluster, creates a guest's vhost-user sockets, and announces this
-//! host as the destination of a migrating guest's volumes.
+//! host as the destination of a migrating guest's volumes. It refuses a vhost-user guest whose source's gateway is down.
 //!
 //! libvirt waits for its hook with the domain locked, so the hook must not call libvirt.
 
@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use serde::Deserialize;
 use tidewater_base::{
     config::{self, GatewayFile},
@@ -181,7 +181,13 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
             return Ok(());
         }
         let cluster = cluster(&file, endpoints, timeout)?;
-        runtime()?.block_on(apply_all(&cluster, step, &volumes))
+        runtime()?.block_on(async {
+            if matches!(step, Step::Announce) {
+                let check = |volume| super::source::await_gateway(&cluster, volume);
+                try_join_all(vhost_user.iter().map(String::as_str).map(check)).await?;
+            }
+            apply_all(&cluster, step, &volumes).await
+        })
     });
     match outcome {
         // Another NBD server may own the port. If the gateway does, it refuses the unannounced guest.

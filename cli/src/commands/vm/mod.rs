@@ -3,6 +3,7 @@
 pub(crate) mod disk;
 pub(crate) mod hook;
 pub(crate) mod socket;
+mod source;
 
 /// The `unix` setting of the packaged gateway.
 const PACKAGED_SOCKET: &str = "/run/tidewater/nbd.sock";

@@ -77,6 +77,27 @@ fn a_guest_migrates_back_and_forth_and_never_runs_twice() {
 
 #[test]
 #[ignore = "downloads QEMU, libvirt and a kernel; `make test-vm` runs it"]
+fn a_migration_that_copies_storage_leaves_the_guest_its_disks() {
+    let Some(site) = Hypervisors::with_guest(1) else { return };
+    let migrate = |from: &str, to: &str| {
+        let to = site.destination(to);
+        let command = format!("{from}/enter virsh migrate --live --copy-storage-all web {to}");
+        site.shell.code_of(&command) == Some(0)
+    };
+    assert!(migrate(A, B), "{}", site.shell.printed());
+    site.assert_runs_on(B);
+
+    // Without this element libvirt copies the disks, which fails if the guest overtakes the copy.
+    site.on(B, "virsh destroy web");
+    site.shell.run("sed -i '/<shareable/d' web.xml");
+    site.on(A, "virsh define web.xml");
+    site.wait("test -z \"$(tidewater attach list -o name)\"");
+    site.assert_restarts_on(A);
+    site.assert_runs_on(if migrate(A, B) { B } else { A });
+}
+
+#[test]
+#[ignore = "downloads QEMU, libvirt and a kernel; `make test-vm` runs it"]
 fn a_migration_survives_the_death_of_either_gateway_and_of_the_meta_leader() {
     let Some(mut site) = Hypervisors::with_guest(3) else { return };
     for (from, to) in [(A, B), (B, A)] {

@@ -36,6 +36,36 @@ fn the_hook_waits_for_a_gateway_that_reports_its_readiness() {
 }
 
 #[test]
+fn the_hook_refuses_a_vhost_user_guest_whose_source_has_no_gateway() {
+    if !have(&["qemu-io"]) {
+        return;
+    }
+    let (_cluster, shell) = cluster_with(&["web"]);
+    shell.run(
+        r#"echo "vhost-user-dir = 'v'" >gateway.toml
+           disk=$(tidewater vm disk web --protocol vhost-user --vhost-user-dir "$PWD/v")
+           echo "<domain><devices>$disk</devices></domain>" >domain.xml"#,
+    );
+    let gateway = shell.start(GATEWAY);
+    shell.await_code("test -S nbd.sock", 0);
+    let _guest = shell.start(
+        "stdbuf -oL qemu-io -f raw -c 'read 0 4k' -c 'sleep 600000' 'nbd+unix:///web?socket=nbd.sock' >out",
+    );
+    shell.await_code("grep -q ^read out", 0);
+    let migrate = "tidewater vm hook migrate --config gateway.toml <domain.xml";
+    let is_announced = "tidewater attach list -o json | grep announced";
+
+    drop(gateway);
+    assert_eq!(shell.code_of(migrate), Some(4));
+    assert!(shell.printed().contains("start the gateway on host"), "{}", shell.printed());
+    assert_eq!(shell.code_of(is_announced), Some(1));
+
+    let _gateway = shell.start(GATEWAY);
+    shell.await_code(migrate, 0);
+    shell.run(is_announced);
+}
+
+#[test]
 fn a_restarted_gateway_releases_a_renamed_volume_and_a_snapshot_after_their_clients() {
     if !have(&["qemu-io"]) {
         return;
