@@ -3,6 +3,7 @@
 mod attachments;
 mod backups;
 mod certificates;
+mod clients;
 mod console;
 mod erasure;
 pub(crate) mod error;

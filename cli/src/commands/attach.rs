@@ -34,6 +34,18 @@ pub(crate) enum Verb {
         /// Session id, from `attach list`
         session: u64,
     },
+    /// List the clients that are connected to a gateway, or may reconnect
+    Clients {
+        /// Only list the clients of this volume
+        volume: Option<String>,
+    },
+    /// Let a stale client's address or user open a volume again; stop that client first
+    Forget {
+        /// Volume name
+        volume: String,
+        /// The client, from `attach clients`
+        client: String,
+    },
     /// Let one client of another host open volumes that are in use, and take them at its first write
     Announce {
         #[command(flatten)]
@@ -128,6 +140,15 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 all.flat_map(|v| v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)));
             context.output.list(&views.collect::<Vec<_>>())
         }
+        Verb::Clients { volume } => {
+            let request = rpc::ListClientsRequest { volume: volume.unwrap_or_default() };
+            let marks = context.cluster.list_clients(request).await?.marks;
+            context.output.list(&marks.into_iter().map(ClientView::from).collect::<Vec<_>>())
+        }
+        Verb::Forget { volume, client } => {
+            context.cluster.forget_client(rpc::ForgetClientRequest { volume, client }).await?;
+            context.output.done()
+        }
         Verb::Announce { handover, expires_in } => {
             let to = handover.destination().expires_in(expires_in.0);
             for (done, volume) in handover.volumes.iter().enumerate() {
@@ -161,6 +182,31 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.done()
         }
     }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ClientView {
+    volume: String,
+    client: String,
+    stale: bool,
+    recorded: String,
+}
+
+impl From<rpc::ClientMark> for ClientView {
+    fn from(mark: rpc::ClientMark) -> Self {
+        let stale = mark.state() != rpc::ClientState::Current;
+        Self { volume: mark.volume, client: mark.client, stale, recorded: time(mark.recorded_ms) }
+    }
+}
+
+item! {
+    "Client" for ClientView, |self, _|
+    name: self.client;
+    "VOLUME" => self.volume,
+    "CLIENT" => self.client,
+    "STALE" => if self.stale { "yes" } else { "no" },
+    "RECORDED" => self.recorded,
 }
 
 #[derive(Serialize)]

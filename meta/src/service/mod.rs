@@ -5,6 +5,7 @@ mod attachments;
 mod backups;
 mod certificate_holders;
 pub(crate) mod certificates;
+mod clients;
 mod cluster;
 mod console;
 mod enrolment;
@@ -79,6 +80,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     let mut routes = Routes::builder();
     backups::register(handles, &mut routes);
     certificates::register(handles, &mut routes);
+    clients::register(handles, &mut routes);
     console::register(handles, &mut routes);
     erasure::register(handles, &mut routes);
     failover::register(handles, &mut routes);

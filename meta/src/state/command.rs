@@ -143,6 +143,7 @@ pub(crate) enum Command {
     SetKeys(rpc::VolumeKeys),
     PublishRevocations(Publish),
     Certificates(super::certificates::Op),
+    Clients(super::clients::Op),
     /// Adds only an event.
     RecordConsoleAction {
         actor: String,
@@ -400,6 +401,7 @@ impl Command {
             | Self::RaiseFeatureLevel { .. } => BASE,
             Self::CreateVolume(args) => args.required_level(),
             Self::SetKeys(_) => RELEASE_0_3,
+            Self::Clients(_) => tidewater_proto::feature_level::RELEASE_0_5,
             Self::Attach(args) => args.required_level(),
             Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
@@ -473,6 +475,7 @@ impl Command {
             Self::SetKeys(_) => "set-keys",
             Self::PublishRevocations(_) => "publish-revocations",
             Self::Certificates(_) => "certificates",
+            Self::Clients(_) => "clients",
             Self::RecordConsoleAction { .. } => "record-console-action",
             Self::Batch(_) => "batch",
             Self::By { command, .. } | Self::Guarded { command, .. } => command.name(),

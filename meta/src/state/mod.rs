@@ -5,6 +5,7 @@
 pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod certificates;
+pub(crate) mod clients;
 pub(crate) mod command;
 pub(crate) mod domains;
 pub(crate) mod erasure;
@@ -123,6 +124,7 @@ pub(crate) struct State {
     pub(crate) security: Security,
     pub(crate) policies: Policies,
     pub(crate) hosts: hosts::Tables,
+    pub(crate) clients: clients::Tables,
     pub(crate) jobs: job::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
@@ -157,6 +159,7 @@ impl Default for State {
             security: Security::default(),
             policies: Policies::default(),
             hosts: hosts::Tables::default(),
+            clients: clients::Tables::default(),
             jobs: job::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
@@ -207,6 +210,7 @@ impl State {
                     || self.policies.load(stored, value, hash)
                     || self.migrations.load(stored, value, hash)
                     || self.hosts.load(stored, value, hash)
+                    || self.clients.load(stored, value, hash)
                     || self.jobs.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
@@ -264,6 +268,7 @@ impl State {
         self.security.drain(&mut changes, hash);
         self.policies.drain(&mut changes, hash);
         self.hosts.drain(&mut changes, hash);
+        self.clients.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);

@@ -28,6 +28,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status MetaProbes/ProbeMeta"),
     (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection Backups/ListStandbyProblems"),
     (&[Role::Admin, Role::Program], "Backups/ReportSchedule Backups/ForgetRepository"),
+    (&[Role::Admin, Role::Server], "Clients/SyncClients Clients/ForgetClient"),
+    (&[Role::Admin, Role::Server, Role::Viewer], "Clients/ListClients"),
     (&Role::ALL, "Policies/ListPolicies Policies/ListPolicyVolumes"),
     (&[Role::Admin], "Policies/SetPolicy Policies/DeletePolicy Policies/AssignPolicy"),
     (&[Role::Admin, Role::Server], "Policies/RecordPolicyBackup"),
@@ -139,6 +141,9 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Attach", AttachRequest { volume: format!("{name}@s"), reads_snapshots: true }),
         call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
         call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
+        call!("Clients/SyncClients", SyncClientsRequest { volume: name }),
+        call!("Clients/ListClients", ListClientsRequest { volume: name }),
+        call!("Clients/ForgetClient", ForgetClientRequest { volume: name }),
         call!("Jobs/ListJobs", ListJobsRequest { volume: name }),
         call!("Jobs/CancelJob", CancelJobRequest { id: format!("rollback-v{volume}") }),
         call!("Backups/RecordBackup", RecordBackupRequest { volume: volume }),
@@ -342,6 +347,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         // An empty name would list everybody's.
         ("Failovers/ListSupervisedPrograms", Vec::new()),
         ("Snapshots/ListSnapshots", Vec::new()),
+        ("Clients/ListClients", Vec::new()),
         (
             "Jobs/CancelJob",
             rpc::CancelJobRequest { id: "drain-s1".into(), force: false }.encode_to_vec(),
@@ -364,7 +370,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
 /// The methods that a read-only grant allows, whoever holds the session. `Attach` and `Detach` depend on the request.
 const READS: &str = "Meta/GetVolume Meta/GetAttachment Meta/FindSegment Meta/ListSegments Meta/Watch Keys/GetKeys
     Jobs/ListJobs Tiering/GetHeatMap Snapshots/ListSnapshots Snapshots/GetSnapshot Health/ListVolumeHealth
-    Erasure/ListCodingStatus Attachments/GetAncestor";
+    Erasure/ListCodingStatus Attachments/GetAncestor Clients/SyncClients Clients/ListClients";
 
 pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Objects) {
     let Objects { own, readable, .. } = objects;

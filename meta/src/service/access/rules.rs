@@ -136,6 +136,17 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Certificates", "OfferIssuerKey") => only(USE),
         ("Certificates", "SignRecorded") => only(SERVER),
 
+        // The handler stores nothing for a read-only grant.
+        ("Clients", "SyncClients") => {
+            or_program!(USE, |s, r: SyncClientsRequest| s.keys(&r.volume))
+        }
+        ("Clients", "ListClients") => {
+            or_program!(READ, |s, r: ListClientsRequest| s.keys(&r.volume))
+        }
+        ("Clients", "ForgetClient") => {
+            or_program!(USE, |s, r: ForgetClientRequest| s.volume(&r.volume))
+        }
+
         ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
         ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
 

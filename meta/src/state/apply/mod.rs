@@ -7,6 +7,7 @@ mod attribution;
 pub(crate) mod backup;
 pub(crate) mod batch;
 mod certificates;
+mod clients;
 mod cluster;
 pub(crate) mod erasure;
 mod events;
@@ -162,6 +163,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::SetKeys(wanted) => keys::set(step, wanted),
         Command::PublishRevocations(args) => revocations::publish(step, args),
         Command::Certificates(op) => certificates::apply(step, op),
+        Command::Clients(op) => clients::apply(step, op),
         Command::RecordConsoleAction { actor, subject, command } => {
             Ok(events::console_action(step, actor, subject, command))
         }

@@ -94,6 +94,28 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
     })
 }
 
+fn clients_command(volume: String, id: u64, kind: u8) -> Command {
+    use crate::state::clients::{Mark, Op, Stage, Update};
+    let client = "192.0.2.7".to_owned();
+    if kind == 0 {
+        return Command::Clients(Op::Forget { volume, client });
+    }
+    let mark = Mark {
+        id,
+        client,
+        identity: "{}".to_owned(),
+        volume: VolumeId(1),
+        tenure: id,
+        snapshot: 0,
+        size_bytes: MIB,
+        stage: if kind == 1 { Stage::Stale } else { Stage::Recorded },
+        recorded_ms: 0,
+    };
+    let other = |wanted| if kind == wanted { vec![id + 1] } else { Vec::new() };
+    let update = Update { volume, marks: vec![mark], replaced: other(2), removed: other(3) };
+    Command::Clients(Op::Update(update))
+}
+
 fn host_command(id: u64, kind: u8) -> Command {
     use crate::{
         state::hosts::{Op, Purpose},
@@ -235,6 +257,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(certificates_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),
+        1 => (name(), 1_u64..4, 0_u8..5).prop_map(|(name, id, kind)| Step::Fixed(clients_command(name, id, kind))),
         4 => (name(), 1_u64..5, 0_u8..10).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),

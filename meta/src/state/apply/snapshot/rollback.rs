@@ -42,6 +42,7 @@ fn check_unused(state: &State, volume: VolumeId, own: Option<SessionId>) -> Resu
 fn take_lock(step: &mut Step<'_>, key: SnapshotKey, session: SessionId) {
     step.state.snapshots.rollbacks.insert(key.volume, RollbackRow { snapshot: key.id, session });
     note(step, "operator", step.state.snapshot_label(key), "rollback started");
+    crate::state::apply::clients::invalidate(step.state, key.volume);
 }
 
 /// Attaches and takes the lock in one step. This resumes a rollback, or begins one that cannot be undone.

@@ -1,0 +1,114 @@
+//! The `Clients` gRPC service.
+
+use tidewater_proto::{
+    feature_level::RELEASE_0_5,
+    ids::VolumeId,
+    rpc::{self, ClientState, clients_server},
+};
+
+use super::{access, keys, unary_service};
+use crate::{
+    consensus::{Consensus, Reply},
+    state::{
+        State,
+        clients::{Mark, Op, Stage, Update},
+        command::Command,
+        outcome::Rejected,
+    },
+};
+
+/// Bounds the work of one request. A gateway sends far fewer marks.
+const CHANGES_MAX: usize = 2_048;
+
+unary_service! {
+    clients_server::Clients, clients_server::ClientsServer<Service>;
+    sync_clients(consensus; SyncClientsRequest) -> SyncClientsReply;
+    list_clients(consensus; ListClientsRequest) -> ListClientsReply;
+    forget_client(consensus; ForgetClientRequest) -> Empty;
+}
+
+async fn sync_clients(
+    consensus: &Consensus,
+    request: rpc::SyncClientsRequest,
+) -> Reply<rpc::SyncClientsReply> {
+    if request.marks.len() + request.removed.len() > CHANGES_MAX {
+        return Err(Rejected::invalid(format!("more than {CHANGES_MAX} marks")).into());
+    }
+    consensus.authoritative().await?;
+    let name = request.volume.clone();
+    let update = parse(request, consensus.wall_ms());
+    let (is_accepted, is_change) = {
+        let state = &consensus.view().state;
+        let stored = state.client_marks(&name);
+        (accepts_marks(state, &name), update.applied_to(stored) != stored)
+    };
+    if is_accepted && is_change {
+        consensus.propose(Command::Clients(Op::Update(update))).await?;
+    }
+    let state = &consensus.view().state;
+    let (tenure, token) = state.volume_named(&name).map_or((0, 0), |v| (v.tenure, v.token.0));
+    Ok(rpc::SyncClientsReply { is_accepted, marks: describe(state, &name), tenure, token })
+}
+
+/// A read-only grant stores no marks, because they could lock the volume's writers out.
+fn accepts_marks(state: &State, name: &str) -> bool {
+    let volume = keys::labelled(state, name).map_or(name, |id| state.volume_name(id));
+    state.check_level(RELEASE_0_5).is_ok()
+        && access::program().is_none_or(|program| program.may_use(volume))
+}
+
+fn parse(request: rpc::SyncClientsRequest, now_ms: u64) -> Update {
+    let rpc::SyncClientsRequest { volume, marks, removed } = request;
+    let replaced = marks.iter().map(|mark| mark.replaces).filter(|&id| id != 0).collect();
+    let parse_mark = |mark: rpc::ClientMark| Mark {
+        stage: if mark.state() == ClientState::Current { Stage::Recorded } else { Stage::Stale },
+        id: mark.id,
+        client: mark.client,
+        identity: mark.identity,
+        volume: VolumeId(mark.volume_id),
+        tenure: mark.tenure,
+        snapshot: mark.snapshot,
+        size_bytes: mark.size_bytes,
+        recorded_ms: now_ms,
+    };
+    Update { volume, marks: marks.into_iter().map(parse_mark).collect(), replaced, removed }
+}
+
+fn describe(state: &State, name: &str) -> Vec<rpc::ClientMark> {
+    let describe_mark = |mark: &Mark| rpc::ClientMark {
+        id: mark.id,
+        client: mark.client.clone(),
+        identity: mark.identity.clone(),
+        volume_id: mark.volume.0,
+        tenure: mark.tenure,
+        snapshot: mark.snapshot,
+        size_bytes: mark.size_bytes,
+        state: state.client_state(name, mark).into(),
+        replaces: 0,
+        volume: name.to_owned(),
+        recorded_ms: mark.recorded_ms,
+    };
+    state.client_marks(name).iter().map(describe_mark).collect()
+}
+
+async fn list_clients(
+    consensus: &Consensus,
+    rpc::ListClientsRequest { volume }: rpc::ListClientsRequest,
+) -> Reply<rpc::ListClientsReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
+    state.check_level(RELEASE_0_5)?;
+    let names = state.clients.marks.keys().filter(|name| volume.is_empty() || **name == volume);
+    let marks = names
+        .flat_map(|name| describe(state, name))
+        .filter(|mark| mark.state() != ClientState::Forgotten)
+        .map(|mark| rpc::ClientMark { identity: String::new(), ..mark });
+    Ok(rpc::ListClientsReply { marks: marks.collect() })
+}
+
+async fn forget_client(
+    consensus: &Consensus,
+    rpc::ForgetClientRequest { volume, client }: rpc::ForgetClientRequest,
+) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Clients(Op::Forget { volume, client })).await
+}
