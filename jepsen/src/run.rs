@@ -292,6 +292,8 @@ fn start(
         scrub_bytes_per_second: Some(SCRUB_BYTES_PER_SECOND),
         devices: devices.into(),
         devices_of,
+        // Each worker has its own connection, which it reopens at any time.
+        one_client: Some(false),
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),

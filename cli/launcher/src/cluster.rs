@@ -574,6 +574,7 @@ impl Cluster {
             // The harness's own NBD client has no TLS.
             tls: server_tls(Some(TlsModeName::Prefer)),
             metrics_listen: Some(place.metrics),
+            one_client: self.spec.one_client,
             export: exports.iter().map(export_file).collect(),
             ..GatewayFile::default()
         };

@@ -123,6 +123,8 @@ pub struct ClusterSpec {
     pub scrub_interval: Option<Duration>,
     /// Overrides the maximum rebuild rate per shard.
     pub rebuild_bytes_per_second: Option<u64>,
+    /// Overrides whether a gateway limits each exclusive volume to one client.
+    pub one_client: Option<bool>,
     /// Parent of the cluster's directory. Defaults to `TMPDIR`.
     pub parent: Option<PathBuf>,
     /// Network locations of processes that do not use the loopback address.
@@ -162,6 +164,7 @@ impl Default for ClusterSpec {
             scrub_bytes_per_second: None,
             scrub_interval: None,
             rebuild_bytes_per_second: None,
+            one_client: None,
             parent: None,
             hosts: BTreeMap::new(),
             relay: None,

@@ -208,9 +208,7 @@ async fn serve(
         gateway = gateway.vhost_user(directory);
     }
     gateway = key_directory.into_iter().fold(gateway, Gateway::key_directory);
-    if one_client {
-        gateway = gateway.one_client();
-    }
+    gateway = one_client.into_iter().fold(gateway, Gateway::one_client);
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
     let exported = metrics::serve(scraping, DEFAULT_METRICS, move || {

@@ -85,7 +85,7 @@ fn a_resize_reconnects_only_the_clients_that_can_return() {
         return;
     }
     let (_cluster, shell) = site();
-    let _gateway = gateway(&shell, "");
+    let _gateway = gateway(&shell, "--one-client=false");
     let able = Client::start(&shell, "able", &disk("v", 600));
     let unable = Client::start(&shell, "unable", &disk("v", 0));
     for mib in [16, 24] {

@@ -1,6 +1,8 @@
 //! NBD clients that outlive their gateway, and gateways that admit one client. This process is the old client, and
 //! each `qemu-io` a new one.
 
+mod remote;
+
 use std::net::SocketAddr;
 
 use tidewater_cli::{
@@ -69,6 +71,16 @@ impl Site {
         self.shell.run("qemu-io -f raw -c 'read -P 1 0 4k' \"$URI\"");
     }
 
+    /// Waits until `count` clients have marks in the replicated state.
+    fn await_marks(&self, count: usize) {
+        wait_until("the marks", LIMIT, || {
+            let listed = run(&self.cluster, "attach clients v").json();
+            let is_reached = listed["items"].as_array().expect("a list").len() == count;
+            is_reached.then_some(()).ok_or_else(|| listed.to_string())
+        })
+        .unwrap();
+    }
+
     /// Writes ones, takes the snapshot `old`, and writes twos. The client stays connected.
     fn use_volume(&self) -> NbdClient {
         let mut client = self.connect();
@@ -94,7 +106,7 @@ fn an_idle_clients_disk_stays_protected_through_restarts_and_a_forced_change_fai
     let gateway = site.gateway("--export-all");
     let _idle = site.use_volume();
     assert!(gateway.stop().success());
-    let gateway = site.gateway("--export-all");
+    let gateway = site.gateway("--export-all --one-client=false");
     // Another client comes and goes.
     site.shell.await_code("qemu-io -f raw -c 'read -P 2 0 4k' \"$URI\"", 0);
     assert!(gateway.stop().success());
@@ -165,15 +177,64 @@ fn a_configured_export_fails_a_client_whose_disk_changed_while_the_gateway_was_s
 }
 
 #[test]
+fn a_gateway_without_the_old_state_serves_a_client_only_if_nothing_has_changed() {
+    if !have(&["qemu-io"]) {
+        return;
+    }
+    let mut site = Site::start();
+    let gateway = site.gateway("--export-all");
+    let _idle = site.use_volume();
+    site.await_marks(1);
+    drop(gateway);
+    site.shell.run("rm -r state");
+    let gateway = site.gateway("--export-all --take-over=own");
+    let mut idle = site.connect();
+    assert_eq!(first_byte(&mut idle), 2, "nothing has changed");
+
+    assert!(gateway.stop().success());
+    site.force_a_rollback();
+    site.address.set_port(site.shell.port());
+    site.shell.set("URI", format!("nbd://{}/v", site.address));
+    let _gateway = site.gateway("--export-all --instance replacement");
+    site.assert_stale();
+    site.await_marks(0);
+}
+
+#[test]
+fn a_rollback_fails_the_returning_client_of_a_shared_volume() {
+    if !have(&["qemu-io"]) {
+        return;
+    }
+    let site = Site::start();
+    let gateway = site.gateway("--export v,mode=shared");
+    let _idle = site.use_volume();
+    assert!(gateway.stop().success());
+    site.force_a_rollback();
+    let _gateway = site.gateway("--export v,mode=shared");
+    site.assert_stale();
+}
+
+#[test]
+fn the_flag_overrides_a_file_that_limits_exports_to_one_client() {
+    if !have(&["qemu-io"]) {
+        return;
+    }
+    let site = Site::start();
+    site.shell.run("echo 'one-client = true' >limited.toml");
+    let _gateway = site.gateway("--export v --config limited.toml --one-client=false");
+    let _first = site.use_volume();
+    site.shell.run("qemu-io -f raw -c 'read -P 2 0 4k' \"$URI\"");
+}
+
+#[test]
 fn a_limited_export_admits_one_process_with_several_connections() {
     if !have(&["qemu-io"]) {
         return;
     }
     let site = Site::start();
     let second = "qemu-io -f raw -c 'read 0 4k' \"$URI\"";
-    for exports in ["--export v", "--export-all"] {
-        let flags = format!("{exports} --one-client");
-        let gateway = site.gateway(&flags);
+    for flags in ["--export v", "--export-all", "--one-client --export v"] {
+        let gateway = site.gateway(flags);
         let mut first = site.connect();
         first.write(0, &[3; 4096], true).expect("written");
         let mut also_first = site.connect();
@@ -182,11 +243,12 @@ fn a_limited_export_admits_one_process_with_several_connections() {
         site.shell.run(&refused);
 
         assert!(gateway.stop().success());
-        let gateway = site.gateway(&flags);
+        let gateway = site.gateway(flags);
         site.shell.await_code(&refused, 0);
-        let mut first = site.connect();
-        assert_eq!(first_byte(&mut first), 3);
-        first.disconnect().expect("closed");
+        for mut connection in [site.connect(), site.connect()] {
+            assert_eq!(first_byte(&mut connection), 3);
+            connection.disconnect().expect("closed");
+        }
         site.shell.await_code(second, 0);
         assert!(gateway.stop().success());
     }

@@ -89,6 +89,8 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     let nbd = SocketAddr::from(([127, 0, 0, 1], nbd));
     let mut client = NbdClient::connect(nbd, "disk", LIMIT).expect("exported");
     client.write(8192, &DATA, true).expect("written");
+    shell.run(&format!("(qemu-img info {uri}/disk 2>&1 || :) | grep 'limited to one client'"));
+    drop(client);
     shell.run(&format!("nbdinfo --map {uri}/disk | grep hole"));
     shell.run("tidewater volume create other --size 1G");
     shell.run(&format!("test $(nbdinfo --list {uri} | grep -c ^export=) = 2"));
@@ -96,7 +98,6 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     assert!(NbdClient::connect(nbd, "", LIMIT).is_err(), "there is no default export");
     // An unused volume is detached, so it can be deleted, and a new size takes effect.
     shell.await_code("tidewater volume delete other --yes", 0);
-    drop(client);
     shell.run("tidewater volume resize disk 11G");
     shell.await_code("test -z \"$(tidewater attach list -o name)\"", 0);
     assert_eq!(read_back(nbd).size_bytes(), 11 << 30);

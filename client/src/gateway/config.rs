@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     pub(super) take_over_after: Option<Duration>,
     pub(super) state_directory: Option<PathBuf>,
     pub(super) key_directory: Option<PathBuf>,
-    pub(super) has_client_limit: bool,
+    pub(super) admits_several_clients: bool,
     pub(super) threads: Option<NonZeroUsize>,
     pub(super) volume_threads: Option<NonZeroUsize>,
     pub(super) unix_permissions: UnixPermissions,

@@ -10,7 +10,7 @@
 //
 // | directory | purpose |
 // | --- | --- |
-// | `state` | the record of each export's attachment and clients, which survives a restart |
+// | `state` | the record of each export's attachment and clients, and its copy in the replicated state |
 // | `exports` | attaching, offering, withdrawing and closing exports, and running their I/O |
 // | `admission` | which client may use which export |
 // | `nbd` | handshakes, requests and replies |
@@ -164,9 +164,8 @@ impl Gateway {
 
     /// Records the attachments and their clients in `directory`, which belongs to this gateway alone.
     ///
-    /// After a restart, the gateway then takes its attachments back whatever the take-over policy, and fails the
-    /// requests of a client that reconnects to changed contents. An on-demand volume with clients stays attached while
-    /// the gateway is stopped.
+    /// After a restart, the gateway then takes its attachments back whatever the take-over policy. An on-demand volume
+    /// with clients stays attached while the gateway is stopped.
     #[must_use]
     pub fn state_directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.settings.state_directory = Some(directory.into());
@@ -180,10 +179,10 @@ impl Gateway {
         self
     }
 
-    /// Limits each exclusive export to one client, which may use several connections.
+    /// Sets whether each exclusive export is limited to one client, which may use several connections. The default is true.
     #[must_use]
-    pub fn one_client(mut self) -> Self {
-        self.settings.has_client_limit = true;
+    pub fn one_client(mut self, is_limited: bool) -> Self {
+        self.settings.admits_several_clients = !is_limited;
         self
     }
 
@@ -315,7 +314,9 @@ impl Gateway {
         let _subscribed = MetaClient::subscribed(&config.endpoints, tls::Subscriber::Gateway).ok();
         let stop = CancellationToken::new();
         let (catalog, queries) = Catalog::new();
-        let store = &Rc::new(StateStore::new(settings.state_directory.clone()));
+        let store =
+            &Rc::new(StateStore::new(settings.state_directory.clone(), config.endpoints.clone()));
+        tokio::task::spawn_local(Rc::clone(store).keep_in_sync());
         let admission =
             Rc::new(Admission::start(Rc::clone(&settings), Rc::clone(&catalog), Rc::clone(store)));
         let bind = |directory| {
@@ -351,7 +352,9 @@ impl Gateway {
                 exports.run(more, reloads, queries),
                 stopping
             );
-            exports.close().await
+            let closed = exports.close().await;
+            store.flush().await;
+            closed
         };
         let late = async {
             stop.cancelled().await;

@@ -25,7 +25,7 @@ use crate::offload::Offload;
 pub(super) const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
 /// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
-pub(super) const ATTACH: CallTimeouts =
+pub(crate) const ATTACH: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
 /// Token checks time out quickly, because the retry state machine repeats them.
 pub(super) const CHECK: CallTimeouts =

@@ -51,6 +51,7 @@ mod watchdog;
 mod window;
 
 pub use attach::{CloseError, OpenError};
+pub(crate) use environment::ATTACH;
 pub(crate) use process::boot_id;
 pub(crate) use view::SessionView;
 pub(crate) use volume::LocalVolume;

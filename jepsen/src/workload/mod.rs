@@ -291,7 +291,8 @@ impl Workload {
                 let worker = |number| worker(number, Mix::READ_WRITE, 1);
                 std::thread::scope(|threads| {
                     for (number, gateway) in (0..8).zip(context.gateways.iter().cycle()) {
-                        let mut client = nbd::Connection::new(gateway, VOLUME, layout);
+                        let mut client =
+                            nbd::Connection::new(gateway, context.endpoints, VOLUME, layout);
                         threads.spawn(move || worker(number).run(context, &mut client));
                     }
                     let contested = context.gateways.first().filter(|_| self.contests_gateway());

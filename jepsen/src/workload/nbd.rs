@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidewater_client::{Cluster, rpc};
 use tidewater_launcher::nbd_client::{NbdClient, NbdError};
 
 use super::{Failure, Gateway, Registers};
@@ -10,10 +11,12 @@ use crate::{content::Layout, history::RegisterValue};
 /// A gateway answers within this time, or its connection is given up. Longer than the gateway's own
 /// time for an operation.
 const TIMEOUT: Duration = Duration::from_secs(40);
+const META_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to an export, made when it is needed.
 pub(super) struct Connection<'a> {
     gateway: &'a Gateway<'a>,
+    endpoints: &'a [String],
     export: &'static str,
     layout: Layout,
     client: Option<NbdClient>,
@@ -21,8 +24,29 @@ pub(super) struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    pub(super) fn new(gateway: &'a Gateway<'a>, export: &'static str, layout: Layout) -> Self {
-        Self { gateway, export, layout, client: None, session: None }
+    pub(super) fn new(
+        gateway: &'a Gateway<'a>,
+        endpoints: &'a [String],
+        export: &'static str,
+        layout: Layout,
+    ) -> Self {
+        Self { gateway, endpoints, export, layout, client: None, session: None }
+    }
+
+    /// Acts as the operator. A gateway in another namespace knows only the workers' address, and they cache nothing.
+    fn forget_stale_clients(&self) -> anyhow::Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let cluster =
+                Cluster::builder().endpoints(self.endpoints).timeout(META_TIMEOUT).build()?;
+            let request = rpc::ListClientsRequest { volume: self.export.to_owned() };
+            let marks = cluster.list_clients(request).await?.marks;
+            for mark in marks.into_iter().filter(|mark| mark.state() != rpc::ClientState::Current) {
+                let request = rpc::ForgetClientRequest { volume: mark.volume, client: mark.client };
+                cluster.forget_client(request).await?;
+            }
+            Ok(())
+        })
     }
 
     fn run<T>(
@@ -50,6 +74,10 @@ impl Registers for Connection<'_> {
         if self.client.is_none() {
             let session = self.gateway.session();
             let client = NbdClient::connect(self.gateway.address, self.export, TIMEOUT);
+            if matches!(client, Err(NbdError::Refused { .. })) {
+                // The next refusal repeats a failed attempt.
+                drop(self.forget_stale_clients());
+            }
             let client = client.map_err(|error| not_connected(&error))?;
             if !self.gateway.has_attached(session) {
                 return Err(not_connected(&"the gateway was just restarted"));

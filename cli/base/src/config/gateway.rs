@@ -74,11 +74,10 @@ pub struct GatewayFile {
     /// Take a volume over from any holder that has been silent for this long, at least 6s (default never)
     #[arg(long, value_name = "DURATION")]
     pub take_over_after: Option<Span>,
-    /// Limit each exclusive volume to one client, which may use several connections
-    #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub one_client: bool,
-    /// Directory for the record of clients that may reconnect [default: `$STATE_DIRECTORY`, or `~/.local/state/tidewater`]
+    /// Limit each exclusive volume to one client, which may use several connections (default true)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub one_client: Option<bool>,
+    /// Directory for the record of attachments and their clients [default: `$STATE_DIRECTORY`, or `~/.local/state/tidewater`]
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
     /// Directory with the keys of encrypted volumes, as VOLUME.key or VOLUME.passphrase
@@ -184,7 +183,7 @@ impl GatewayFile {
             export_all: flags.export_all || self.export_all,
             on_demand: flags.on_demand || self.on_demand,
             take_over_after: flags.take_over_after.or(self.take_over_after),
-            one_client: flags.one_client || self.one_client,
+            one_client: flags.one_client.or(self.one_client),
             state_dir: flags.state_dir.or(self.state_dir),
             key_dir: flags.key_dir.or(self.key_dir),
             topology: self.topology.overridden(flags.topology),

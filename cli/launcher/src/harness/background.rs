@@ -21,6 +21,8 @@ impl ClusterSpec {
             slow_after: Some(Duration::ZERO),
             scrub_bytes_per_second: Some(0),
             planner_mode: Some("off"),
+            // Tests run tools beside their own connections, and open new ones while there is no meta leader.
+            one_client: Some(false),
             ..Self::default()
         }
     }

@@ -7,10 +7,13 @@
 mod access;
 mod attribution;
 mod qemu;
+mod stale;
 
 use std::{
+    cell::OnceCell,
     os::fd::OwnedFd,
     rc::{Rc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -32,18 +35,19 @@ use super::{
     config::Settings,
     exports::{Catalog, ExportHandle},
     metrics::OpenSession,
-    state::{ClientId, ConnectionKind, ExportRecord, StateStore},
+    state::{Aliases, ClientId, ConnectionKind, Departure, ExportRecord, StateStore},
 };
-use crate::{cluster::Cluster, open::Mode};
+use crate::{
+    cluster::Cluster,
+    open::Mode,
+    stats::{Op, VolumeStats},
+};
 
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
 const EXIT_TIME: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 /// Pause between the attempts of [`Client::find_or_wait`].
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-pub(crate) const STALE: &str =
-    "the volume may have changed while this client was disconnected; restart the client";
 
 /// Whether a client has a right on the export with some name.
 type Check = fn(&Access, &str, Right) -> bool;
@@ -62,13 +66,33 @@ pub(crate) struct Admission {
 pub(crate) struct Client<'a> {
     pub(crate) admission: &'a Admission,
     id: ClientId,
+    aliases: Aliases,
     access: Access,
     /// The offered exports that the client could use when it connected. Their names can differ from their volumes'.
     visible: Vec<Weak<ExportHandle>>,
     /// Whether an empty name selects an export.
     pub(crate) has_default: bool,
-    /// The export in whose record [`connect`](Self::connect) has entered the connection, with its id and kind.
-    recorded: Option<(String, u64, ConnectionKind)>,
+    recorded: Option<Recorded>,
+    /// Whether a lasting mark refuses this handshake, which may look its export up several times.
+    is_refused: OnceCell<bool>,
+    /// Why the requests fail, once the client is [`Admitted::Stale`].
+    pub(crate) stale_reason: String,
+    /// Set by a protocol if a network, and not only the client, can have closed the connection.
+    pub(crate) was_reset: bool,
+}
+
+/// A connection that [`Client::connect`] has entered in its export's record.
+struct Recorded {
+    export: String,
+    id: u64,
+    kind: ConnectionKind,
+    /// The volume's statistics and its writes so far, if the connection may have taken another client's place.
+    writes: Option<(Arc<VolumeStats>, u64)>,
+}
+
+fn count_writes(stats: &VolumeStats) -> u64 {
+    let ops = stats.snapshot().into_iter();
+    ops.filter(|op| matches!(op.op, Op::Write | Op::Zero)).map(|op| op.count + op.errors).sum()
 }
 
 /// The export that a client has named, before the client is admitted.
@@ -82,7 +106,7 @@ pub(crate) enum Target {
 pub(crate) enum Admitted {
     /// The guard keeps the export from closing.
     Export(OpenSession, Rc<ExportHandle>),
-    /// Every request must fail with [`STALE`].
+    /// Every request must fail.
     Stale,
 }
 
@@ -133,7 +157,18 @@ impl Admission {
         let offered = self.catalog.offered();
         let visible = offered.iter().filter(|e| access.allows(e)).map(Rc::downgrade).collect();
         let has_default = self.settings.template.is_none() && self.catalog.has_default.get();
-        Some(Client { admission: self, id, access, visible, has_default, recorded: None })
+        Some(Client {
+            admission: self,
+            id,
+            aliases: Aliases::of(id, socket),
+            access,
+            visible,
+            has_default,
+            recorded: None,
+            is_refused: OnceCell::new(),
+            stale_reason: String::new(),
+            was_reset: false,
+        })
     }
 }
 
@@ -175,11 +210,8 @@ impl Client<'_> {
     pub(crate) async fn find(&self, name: String) -> Result<Target, String> {
         // After a refusal, a QEMU that has lost the volume would hang for its whole `reconnect-delay`, even while it
         // exits. It is admitted without an attachment, so that its requests fail at once.
-        if let Some(size_bytes) = self.stale_size(&name) {
-            let command = self.command_line().await;
-            if command.guest_name().is_some() || command.reconnects_to(&name) {
-                return Ok(Target::Stale(name, size_bytes));
-            }
+        if let Some(stale) = self.stale_qemu(&name).await {
+            return Ok(stale);
         }
         if name.is_empty() && !self.has_default {
             return Err("there is no default export; name a volume".to_owned());
@@ -190,7 +222,19 @@ impl Client<'_> {
         if !is_visible && !self.permits(&name, Access::may_demand).await {
             return Err(self.access.refusal(&name));
         }
-        let export = self.admission.catalog.get(name).await?;
+        if let Some(stale) = self.lasting_mark(&name).await {
+            return Ok(stale);
+        }
+        let export = self.admission.catalog.get(name.clone()).await;
+        // An attach, even one that fails, has fetched the marks of other gateways.
+        let name = export.as_ref().map_or(name.as_str(), |export| export.name());
+        if let Some(stale) = self.lasting_mark(name).await {
+            return Ok(stale);
+        }
+        if let Some(stale) = self.stale_qemu(name).await {
+            return Ok(stale);
+        }
+        let export = export?;
         // The name may now refer to a volume other than the one that was checked.
         if !self.access.allows(&export) {
             return Err("no such export".to_owned());
@@ -214,10 +258,13 @@ impl Client<'_> {
             poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&no_wait)) == Ok(1)
         };
         loop {
-            if let Some(size_bytes) = self.stale_size(name) {
-                return Ok(Target::Stale(name.to_owned(), size_bytes));
+            if let Some(stale) = self.stale_process(name) {
+                return Ok(stale);
             }
             let found = self.find(name.to_owned()).await;
+            if let Some(stale) = self.stale_process(name) {
+                return Ok(stale);
+            }
             if found.is_ok() || has_hung_up() || !store.read(name, |r| r.reconnects(self.id)) {
                 return found;
             }
@@ -251,7 +298,10 @@ impl Client<'_> {
         // The previous client may have migrated without this gateway's knowledge, which only the leader can rule out. An
         // export that clients may share stays available without a leader, unless a handover is announced.
         let has_lost_client = |r: &ExportRecord| {
-            r.version.is_exclusive() && !r.awaits_first_client && !r.has_clients()
+            r.version.is_exclusive()
+                && !r.awaits_first_client
+                && !r.has_clients()
+                && !r.reconnects(self.id)
         };
         if (self.is_limited(export) || export.handover() == HandoverStage::Announced)
             && self.admission.store.read(name, has_lost_client)
@@ -286,22 +336,17 @@ impl Client<'_> {
             && let Some(other) = store.read(name, |r| r.other_client(self.id, requests))
         {
             return Err(format!(
-                "export {name:?} is limited to one client, and {other} is using it"
+                "export {name:?} is limited to one client, and {other} is using it; stop that client, or run the \
+                 gateway with --one-client=false if both must share the volume"
             ));
         }
         Ok(())
     }
 
     fn is_limited(&self, export: &ExportHandle) -> bool {
-        self.admission.settings.has_client_limit
+        !self.admission.settings.admits_several_clients
             && export.config.mode != Mode::Shared
             && !export.info().read_only
-    }
-
-    /// The size that the export `name` had, if this client is reconnecting to it with a stale cache.
-    fn stale_size(&self, name: &str) -> Option<u64> {
-        let size = |r: &ExportRecord| r.reconnects_stale(self.id).then_some(r.size_bytes);
-        self.admission.store.read(name, size).filter(|&size| size != 0)
     }
 
     /// Admits the client to the `target` that it has chosen. The checks of [`find`](Self::find) are repeated, because
@@ -320,17 +365,24 @@ impl Client<'_> {
                 (export.name(), export.info().size_bytes, requests, self.is_limited(export))
             }
             Target::Stale(name, _) => {
-                (&**name, self.stale_size(name).ok_or(Denial::OtherClient)?, 0, false)
+                (&**name, self.staleness(name).ok_or(Denial::OtherClient)?.size_bytes, 0, false)
             }
         };
         let connection = self.admission.store.next_connection_id();
-        let kind = self.admission.store.update(name, |record| {
+        let (kind, is_ambiguous) = self.admission.store.update(name, |record| {
             record.size_bytes = record.size_bytes.max(size_bytes);
-            record.connect(connection, self.id, requests, is_limited)
+            let kind = record.connect(connection, (self.id, self.aliases), requests, is_limited);
+            (kind, record.is_ambiguous(self.id))
         });
-        self.recorded = Some((name.to_owned(), connection, kind));
+        let writes = match &target {
+            Target::Export(export) if is_limited && is_ambiguous => {
+                Some((Arc::clone(&export.stats), count_writes(&export.stats)))
+            }
+            Target::Export(_) | Target::Stale(..) => None,
+        };
+        self.recorded = Some(Recorded { export: name.to_owned(), id: connection, kind, writes });
         if kind == ConnectionKind::Stale {
-            tracing::warn!(export = name, client = %self.id, "{STALE}");
+            self.stale_reason = self.explain_staleness(name);
             return Ok(Admitted::Stale);
         }
         // Only a stale client is admitted without an attachment.
@@ -340,10 +392,19 @@ impl Client<'_> {
 
     /// Ends the connection. Unless the client `has_closed` it, the client is expected to reconnect.
     pub(crate) fn disconnect(self, has_closed: bool, has_requested: bool) {
-        let Some((name, connection, kind)) = self.recorded else { return };
+        let Some(Recorded { export, id, kind, writes }) = self.recorded else { return };
         // A reconnection without a request may be a query from the same user or address, with the real client still to come.
         let has_left = has_closed && (has_requested || kind == ConnectionKind::New);
-        self.admission.store.update(&name, |record| record.disconnect(connection, has_left));
+        let departure = if !has_left {
+            Departure::CutOff
+        } else if self.was_reset {
+            Departure::Reset
+        } else if writes.is_some_and(|(stats, before)| count_writes(&stats) != before) {
+            Departure::LeftAfterWrites
+        } else {
+            Departure::Left
+        };
+        self.admission.store.update(&export, |record| record.disconnect(id, departure));
     }
 
     /// Resolves when the admitted client must be disconnected. The future may move to the export's loop.

@@ -33,7 +33,7 @@ pub(crate) struct ExportHandle {
     pub(crate) disconnect: CancellationToken,
     pub(crate) remote: Remote<Rc<Export<LocalVolume>>>,
     pub(super) version: ContentVersion,
-    pub(super) stats: Arc<VolumeStats>,
+    pub(crate) stats: Arc<VolumeStats>,
     session: SessionView,
     handover: watch::Receiver<HandoverStage>,
     _assignment: Assignment,

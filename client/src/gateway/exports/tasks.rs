@@ -21,7 +21,7 @@ use crate::{
         state::{ExportRecord, StateStore},
     },
     open::{CopyGuard, Intent, Mode, Open},
-    session::{CloseError, OpenError, shared_meta},
+    session::{ATTACH, CloseError, OpenError, shared_meta},
 };
 
 /// Timeout for checking the name of an export. Without an answer, the export is served.
@@ -93,6 +93,7 @@ impl Tasks<'_> {
         others: &[Rc<ExportHandle>],
     ) -> Result<Rc<ExportHandle>, GatewayError> {
         self.check_other(others, export).await?;
+        let marks = self.fetch_marks(export).await?;
         let Self { settings, metrics, loops, store, stop } = self;
         let mut open =
             Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
@@ -122,11 +123,26 @@ impl Tasks<'_> {
             ExportHandle::open(loops, settings.config.endpoints.clone(), export, open).await?;
         store.update(export.name(), |record| {
             record.attached(opened.version.clone());
+            record.volume.clone_from(&export.volume);
+            record.adopt(&marks);
             record.session = Some(opened.session_id().0);
         });
         metrics.add(&export.volume, &export.program, &opened.counters, Some(&opened.stats));
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
         Ok(Rc::new(opened))
+    }
+
+    /// Fetches the marks of the volume's earlier clients, so that no handshake has to ask the leader.
+    async fn fetch_marks(self, export: &ExportConfig) -> Result<rpc::SyncClientsReply, OpenError> {
+        let fetched = self.store.exchange(export.name(), &export.volume, ATTACH);
+        match self.stop.run_until_cancelled(Box::pin(fetched)).await {
+            Some(Ok(reply)) => Ok(reply),
+            Some(Err(source)) if source.code != MetaCode::Unsupported => {
+                Err(OpenError::Meta { volume: export.volume.clone(), source })
+            }
+            // Meta nodes of release 0.4.0 have no marks, and a gateway that is stopping attaches nothing.
+            Some(Err(_)) | None => Ok(rpc::SyncClientsReply::default()),
+        }
     }
 
     /// Fails if the volume is already exported for writing, as after a rename. Attaching it again would fence the

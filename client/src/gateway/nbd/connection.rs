@@ -19,7 +19,7 @@ use crate::{
     device::LocalBlockDevice,
     error::Kind,
     gateway::{
-        admission::{Denial, STALE},
+        admission::Denial,
         exports::Export,
         metrics::{GatewayMetrics, OpenSession},
     },
@@ -66,6 +66,10 @@ impl Ended {
         // During a shutdown, the end of the input may be the client's answer to it.
         matches!(self, Self::Closed(_)) || has_hung_up && !is_stopping
     }
+
+    pub(super) fn is_reset(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::ConnectionReset)
+    }
 }
 
 /// Resolves to whether a client that reconnects would reach the same export.
@@ -82,6 +86,7 @@ pub(super) enum Phase<D> {
     },
     /// The client's cache is stale, so every request fails (INV-CONTINUITY).
     Stale {
+        why: String,
         has_requested: bool,
     },
 }
@@ -151,7 +156,7 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
     }
 
     pub(super) fn has_failed_stale_request(&self) -> bool {
-        matches!(self.phase, Phase::Stale { has_requested: true })
+        matches!(self.phase, Phase::Stale { has_requested: true, .. })
     }
 
     /// Exchanges messages until the connection ends, or the handshake pauses for a lookup or with the client's choice.
@@ -241,10 +246,10 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                 GatewayMetrics::request_started(&export.counters);
                 self.running.push((self.execute)(Rc::clone(export), request));
             }
-            Phase::Stale { has_requested } => {
+            Phase::Stale { why, has_requested } => {
                 *has_requested = true;
                 session.finish(request.cost_bytes);
-                out.put(|head| session.replies().put_error(head, request.cookie, Errno::Io, STALE));
+                out.put(|head| session.replies().put_error(head, request.cookie, Errno::Io, why));
             }
             Phase::Handshake => unreachable!("a request comes after an export was opened"),
         }
@@ -283,20 +288,16 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
 
     /// Closes the connection, and waits for its in-flight requests. The connection counts against the limit until then,
     /// so that reconnecting clients cannot accumulate unbounded work (INV-BOUND).
-    pub(super) async fn close(mut self, mut ended: Ended) -> Ended {
+    pub(super) async fn close(mut self, ended: Ended) -> Ended {
         let is_gone = matches!(ended, Ended::Left | Ended::Io(_));
         // The requests before an `NBD_CMD_DISC` must be executed, even if the client does not wait for them.
         let has_died = is_gone && !self.channel.session.ends_in_goodbye();
-        if !is_gone {
-            ended = match timeout(GRACE, self.send_last_replies()).await {
-                Ok(Ok(())) => ended,
-                Ok(Err(error)) => Ended::Io(error),
-                Err(_) => Ended::Left,
-            };
-        }
+        // A failure here leaves `ended` unchanged, so that a client that was cut off does not count as having left.
+        let has_unsent_replies =
+            is_gone || !matches!(timeout(GRACE, self.send_last_replies()).await, Ok(Ok(())));
         let Self { channel, phase, mut running, has_unread_loss, .. } = self;
         let Phase::Transmission { export, open, .. } = phase else { return ended };
-        if has_unread_loss && matches!(ended, Ended::Left | Ended::Io(_) | Ended::Resized) {
+        if has_unread_loss && (has_unsent_replies || matches!(ended, Ended::Resized)) {
             // The client may have missed the `Lost` error. Reporting it twice is harmless.
             export.device().loss_untold();
         }

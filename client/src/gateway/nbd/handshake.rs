@@ -73,12 +73,14 @@ pub(super) async fn serve_volumes(
             (ended, export.counters.requests() != before)
         }
         Ok(Admitted::Stale) => {
-            let ended = connection.serve(Phase::Stale { has_requested: false }, pending()).await;
+            let phase = Phase::Stale { why: client.stale_reason.clone(), has_requested: false };
+            let ended = connection.serve(phase, pending()).await;
             let has_requested = connection.has_failed_stale_request();
             (connection.close(ended).await, has_requested)
         }
         Err(ended) => (connection.close(ended).await, false),
     };
+    client.was_reset = ended.is_reset();
     client.disconnect(ended.is_by_client(stop.is_cancelled()), has_requested);
     ended
 }
@@ -132,7 +134,10 @@ async fn look_up(
         }
         Lookup::Named(name) => Ok(vec![match target.insert(client.find(name).await?) {
             Target::Export(export) => attached(export),
-            Target::Stale(name, size_bytes) => detached(name.clone(), *size_bytes),
+            Target::Stale(name, size_bytes) => {
+                client.refuse_alternately(name)?;
+                detached(name.clone(), *size_bytes)
+            }
         }]),
     }
 }

@@ -1,9 +1,12 @@
 //! The state directory: one [`ExportRecord`] per export, in a file that outlives the gateway.
 //!
-//! The exports record their attachments here, and admission records the clients.
+//! The exports record their attachments here, and admission records the clients. From feature level 6, the replicated
+//! state has a mark for each client too.
 
 mod client_id;
+mod mark;
 mod record;
+mod sync;
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,16 +19,19 @@ use std::{
 
 use tidewater_proto::checksum;
 
+use self::sync::Backlog;
 pub(crate) use self::{
     client_id::ClientId,
-    record::{ConnectionKind, ContentVersion, ExportRecord},
+    mark::Aliases,
+    record::{ConnectionKind, ContentVersion, Departure, ExportRecord, Staleness},
 };
 use crate::session::boot_id;
 
 #[derive(Debug, Default)]
 pub(crate) struct StateStore {
-    /// Without one, a restart forgets the clients.
     directory: Option<PathBuf>,
+    endpoints: Vec<String>,
+    backlog: Backlog,
     records: RefCell<BTreeMap<String, ExportRecord>>,
     connections: Cell<u64>,
     /// Whether the last save has failed, which is logged once.
@@ -33,8 +39,8 @@ pub(crate) struct StateStore {
 }
 
 impl StateStore {
-    pub(crate) fn new(directory: Option<PathBuf>) -> Self {
-        Self { directory, ..Self::default() }
+    pub(crate) fn new(directory: Option<PathBuf>, endpoints: Vec<String>) -> Self {
+        Self { directory, endpoints, ..Self::default() }
     }
 
     /// Whether the clients are meant to outlive a restart. It holds even if they cannot be recorded: a volume
@@ -60,12 +66,25 @@ impl StateStore {
     /// The exports that an earlier run left attached for a recorded client. Without such a record, the
     /// gateway could not tell when to release the volume.
     pub(crate) fn left_attached(&self) -> BTreeSet<String> {
-        let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
-        files
-            .filter_map(|file| Some(parse(&file.path())?.1))
+        self.saved_records()
             .filter(|record| record.is_held && record.has_clients())
             .map(|record| record.export)
             .collect()
+    }
+
+    fn saved_records(&self) -> impl Iterator<Item = ExportRecord> {
+        let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
+        files.filter_map(|file| Some(parse(&file.path())?.1))
+    }
+
+    /// Forgets the clients that have exited.
+    fn prune_all(&self) {
+        for (export, record) in self.records.borrow_mut().iter_mut() {
+            record.prune(ClientId::has_exited);
+            if std::mem::take(&mut record.needs_sync) {
+                self.backlog.add(export);
+            }
+        }
     }
 
     pub(crate) fn read<T>(&self, export: &str, read: impl FnOnce(&ExportRecord) -> T) -> T {
@@ -77,8 +96,11 @@ impl StateStore {
         let mut record = records.remove(export).or_else(|| self.load(export)).unwrap_or_default();
         record.prune(ClientId::has_exited);
         let result = apply(&mut record);
+        if std::mem::take(&mut record.needs_sync) {
+            self.backlog.add(export);
+        }
         // Clients choose the names, so caching empty records would take unbounded memory.
-        if record.is_needed() {
+        if !record.is_empty() {
             records.insert(export.to_owned(), record);
         }
         result
@@ -105,6 +127,10 @@ impl StateStore {
     pub(crate) fn next_connection_id(&self) -> u64 {
         self.connections.replace(self.connections.get() + 1)
     }
+}
+
+fn new_mark_id() -> u64 {
+    rand::random_range(1..=u64::MAX)
 }
 
 /// Reads a record, and the id of the boot in which it was saved.
