@@ -40,6 +40,9 @@ impl Companion {
         let log = cluster.directory().join(format!("{name}.log"));
         let mut command = command(&binary, network, &log)?;
         command.args(args).env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+        if network.is_some() {
+            command.env(tidewater_proto::users::PLAINTEXT_VARIABLE, "1");
+        }
         let (started, child) = mpsc::channel();
         let (parent, dropped) = mpsc::channel();
         thread::spawn(move || {

@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use crate::{
     shell::{Background, Shell},
-    tool::{have, skip},
+    tool::{can_mount, have, skip},
 };
 
 const ROOT: u32 = 0;
@@ -285,6 +285,32 @@ fn plaintext_beyond_loopback_needs_the_setting() {
     assert!(up.stop().success());
     // An existing directory gets no exception.
     machine.prints(OWNER, UP, refusal);
+}
+
+#[test]
+fn a_gate_without_tls_admits_only_root_and_its_group() {
+    let Some(machine) = Machine::new().filter(|_| can_mount()) else { return };
+    let _up = machine.up(UP);
+    machine.shell.run(r#"printf 'name = "app"\ntcp = ["web"]' >app.toml"#);
+    machine.run(OWNER, "tidewater cluster set --default-replicas 1");
+    machine.run(OWNER, "tidewater program apply app.toml");
+    let agent = |flags: &str| {
+        format!(
+            "tidewater agent run app --instance a {flags} --tcp web=127.0.0.1:8080 -- \
+             python3 -m http.server --bind 127.0.0.1 8080"
+        )
+    };
+    machine.run(ROOT, "ip address add 10.9.0.1/32 dev lo");
+    machine.prints(ROOT, &agent("--listen 10.9.0.1:7440"), "TIDEWATER_ALLOW_PLAINTEXT=1");
+
+    let start = |user, text: &str| machine.shell.start(&machine.command(user, text));
+    let _redirector =
+        start(OWNER, "tidewater redirector run app --tcp web=127.0.0.1:8000 --wait 2m");
+    let refusing = start(ROOT, &agent("2>agent.log"));
+    machine.shell.await_code("grep -s 'user 60001 has no certificate.*gate-group' agent.log", 0);
+    refusing.stop();
+    let _admitting = start(ROOT, &agent("--gate-group 60001"));
+    machine.get(OTHER, 8000, "/", "200 OK");
 }
 
 #[test]

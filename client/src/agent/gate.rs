@@ -1,10 +1,16 @@
 //! The gate: forwards redirectors' traffic to the program while its generation holds the lease (INV-GATE).
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::IpAddr,
+    os::fd::AsFd as _,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use bytes::BufMut as _;
 use socket2::SockRef;
-use tidewater_proto::{gate_lease::RENEW_MS, tls::pki::Certificate};
+use tidewater_proto::{gate_lease::RENEW_MS, tls::pki::Certificate, users::Users};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
@@ -56,6 +62,7 @@ pub(super) struct Gate {
     pub(super) current: watch::Sender<Arc<Generation>>,
     connections: Semaphore,
     redirectors: Semaphore,
+    first_refusal: Once,
 }
 
 impl Gate {
@@ -67,6 +74,7 @@ impl Gate {
             current: watch::Sender::default(),
             connections: Semaphore::new(max_connections.min(Semaphore::MAX_PERMITS)),
             redirectors: Semaphore::new(REDIRECTORS_MAX),
+            first_refusal: Once::new(),
         }
     }
 
@@ -135,10 +143,21 @@ impl Gate {
             let header = Header::read(&mut channel.stream).await?;
             return Ok((channel, header));
         }
-        if self.is_subscription(&header) && self.security.has_certificate() {
+        if !self.security.has_certificate() {
+            self.check_user(&socket).await?;
+        } else if self.is_subscription(&header) {
             self.plaintext_hosts.heard(host);
         }
         Ok((self.security.plaintext(socket)?, header))
+    }
+
+    async fn check_user(&self, socket: &TcpStream) -> io::Result<()> {
+        let Some(refusal) = Users::of_process().refusal(socket.as_fd(), "gate-group").await else {
+            return Ok(());
+        };
+        // The protocol cannot carry the reason, and a refused redirector keeps trying.
+        self.first_refusal.call_once(|| tracing::warn!("the gate refused a redirector: {refusal}"));
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
     }
 
     fn is_subscription(&self, header: &Header) -> bool {

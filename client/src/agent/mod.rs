@@ -42,7 +42,13 @@ mod workers;
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use tidewater_proto::{feature_level::SUPPORTED, meta_client::MetaError, rpc, tls::LoadError};
+use tidewater_proto::{
+    feature_level::SUPPORTED,
+    meta_client::MetaError,
+    rpc,
+    tls::LoadError,
+    users::{PLAINTEXT_VARIABLE, Users},
+};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::watch,
@@ -117,6 +123,15 @@ pub enum StartError {
         /// The underlying I/O error.
         error: io::Error,
     },
+    /// A gate without a certificate would admit other hosts.
+    #[error(
+        "refusing to accept plaintext at {address}: every host that can reach it could use the program; use a \
+         certificate or a loopback address, or set {PLAINTEXT_VARIABLE}=1 on a network that you trust"
+    )]
+    Plaintext {
+        /// The gate's address.
+        address: SocketAddr,
+    },
     /// The program does not declare a port.
     #[error("the program has no {protocol} port {port:?}")]
     UnknownPort {
@@ -160,10 +175,14 @@ impl Agent {
     ///
     /// Fails if the address cannot be bound, the program is not defined, or the key directory lacks a working key.
     pub async fn join(cluster: &Cluster, config: AgentConfig) -> Result<Self, StartError> {
+        let security = Security::new(config.program.clone(), cluster.credentials()?);
+        let is_exposed = !config.listen.ip().to_canonical().is_loopback();
+        if is_exposed && !security.has_certificate() && !Users::of_process().remote {
+            return Err(StartError::Plaintext { address: config.listen });
+        }
         let failed = |error| StartError::Listen { address: config.listen, error };
         let (listener, socket) = bind(config.listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        let security = Security::new(config.program.clone(), cluster.credentials()?);
         let gate = Arc::new(Gate::new(security, config.max_connections));
         let report = rpc::AgentHeartbeatRequest {
             program: config.program,

@@ -120,7 +120,7 @@ impl Subscription {
                 connected => return connected,
             }
         }
-        self.security.plaintext(self.dial().await?)
+        self.security.plaintext_to_gate(self.dial().await?)
     }
 
     async fn dial(&self) -> io::Result<TcpStream> {

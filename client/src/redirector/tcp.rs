@@ -101,7 +101,7 @@ impl Port {
         pump::prepare(&socket)?;
         let mut channel = match route.cipher {
             Some(_) => self.security.connect(socket).await?,
-            None => self.security.plaintext(socket)?,
+            None => self.security.plaintext_to_gate(socket)?,
         };
         channel.send(&header.encode()).await?;
         if channel.stream.read_u8().await? == ACCEPTED {

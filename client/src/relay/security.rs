@@ -3,6 +3,7 @@
 use std::{
     io,
     net::Ipv4Addr,
+    os::fd::AsFd as _,
     sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
@@ -10,6 +11,7 @@ use std::{
 use tidewater_proto::{
     rpc::GateAccess,
     tls::{Credentials, Identity, pki::Certificate},
+    users,
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, sync::watch, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -128,6 +130,12 @@ impl Security {
         }
         let trust = Trust(Either::Left(self.access.subscribe()));
         Ok(Channel { stream: Either::Left(socket), trust })
+    }
+
+    /// Like [`plaintext`](Self::plaintext), for a redirector. Any local user can take the port of a gate that is down.
+    pub(crate) fn plaintext_to_gate(&self, socket: TcpStream) -> io::Result<Channel> {
+        users::check_server(socket.as_fd())?;
+        self.plaintext(socket)
     }
 
     /// Starts TLS with a gate. A gate that cannot do so resets the connection.

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, ops::RangeInclusive, path::PathBuf};
 
 use anyhow::Context as _;
-use tidewater_base::process::stop_signal;
+use tidewater_base::{config::install_users, process::stop_signal};
 use tidewater_client::{
     Cluster,
     agent::{Agent, AgentConfig, StartError},
@@ -43,6 +43,9 @@ pub(crate) struct RunArgs {
     /// Gate address for redirectors [default: the first free port of 7440-7471, on the address that reaches the meta nodes]
     #[arg(long)]
     listen: Option<SocketAddr>,
+    /// Without TLS, the group whose members may run redirectors on this host, besides root
+    #[arg(long, value_name = "GROUP", env = "TIDEWATER_GATE_GROUP")]
+    gate_group: Option<String>,
     /// Mount one of the program's volumes, visible only to the program
     #[arg(long, value_name = "VOLUME=DIR")]
     mount: Vec<Named<PathBuf>>,
@@ -146,6 +149,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(Code::Usage, "an agent needs root to create namespaces"));
     }
+    install_users("gate-group", args.gate_group.as_deref(), false)?;
     server::set_up_process();
     set_io_flusher(true);
     let signal = stop_signal()?;
