@@ -132,9 +132,9 @@ impl OfflineGrowth<'_> {
     }
 
     /// A program may not delete a snapshot that another has created, which must not prevent its mount.
-    async fn delete(&self, rpc::Snapshot { volume, name, .. }: rpc::Snapshot) {
-        let request = rpc::SnapshotRequest { volume: volume.clone(), name: name.clone() };
-        if let Err(error) = self.cluster.delete_snapshot(request).await {
+    async fn delete(&self, snapshot: rpc::Snapshot) {
+        if let Err(error) = self.cluster.delete_snapshot((&snapshot).into()).await {
+            let rpc::Snapshot { volume, name, .. } = snapshot;
             tracing::warn!(%error, "cannot delete the obsolete snapshot {volume}@{name}");
         }
     }
