@@ -158,6 +158,17 @@ for binary in "$new" "$old"; do "$binary" backup create v "${vault[@]}" >/dev/nu
 for binary in "$new" "$old"; do "$binary" backup verify "${vault[@]}" >/dev/null; done
 echo "both versions write and verify the same encrypted repository"
 
+"$new" volume create protected --size 4MiB >/dev/null
+"$new" policy create daily --volume protected --every 1d --keep-last 1 --repo "$work/vault" >/dev/null 2>&1
+"$new" backup schedule --policies "${vault[@]}" >"$work/schedule.log" 2>&1 &
+pid_of[schedule]=$!
+retry "$old" backup restore protected recovered "${vault[@]}"
+halt TERM schedule
+"$new" policy delete daily >/dev/null 2>&1
+refused "$old" backup prune --keep-last 1 --yes "${vault[@]}"
+"$new" backup prune --keep-last 1 --yes "${vault[@]}" >/dev/null
+echo "the release restores a policy's backup, but cannot prune its repository"
+
 # refused_after_finalizing NAME MESSAGE: the release must exit with that message.
 refused_after_finalizing() {
   halt TERM "$1"

@@ -112,7 +112,7 @@ fn a_guest_is_intact_or_refused_in_every_order_of_a_move_and_an_outage() {
     };
     let qemu = script("unpack-packages.sh qemu qemu-system-x86");
     let previous =
-        env::var("TIDEWATER_PREVIOUS").unwrap_or_else(|_| script("build-release.sh ed793d38"));
+        env::var("TIDEWATER_PREVIOUS").unwrap_or_else(|_| script("build-release.sh ad77266c"));
     let (cluster, _shell) = cluster_with(&[]);
     let built = binary().expect("built");
     let programs = built.parent().expect("in a directory").display();
