@@ -10,7 +10,6 @@ use super::{Count, TlsFile, TopologyFile};
 /// `tidewater gateway run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct GatewayFile {
     /// Meta node addresses (host:port). Defaults to `--endpoint`.
     #[arg(skip)]
