@@ -144,7 +144,11 @@ fn a_remote_nbdcopy_is_one_client_but_a_second_guest_is_not() {
         shell.run(&remote.on_host(&format!("nbdcopy --connections=4 --threads=4 --flush {ends}")));
     }
     shell.run("cmp image copy");
-    let _guest = remote.guest();
+    // This client sends no request, so nothing but its connection shows that it may write later.
+    let _idle = shell.start(
+        &remote.on_host("stdbuf -oL qemu-io -f raw -c length -c 'sleep 600000' \"$URI\" >idle.log"),
+    );
+    shell.await_code("grep -q iB idle.log", 0);
     let second = remote.tool("write 0 4k");
     shell.run(&format!("({second} 2>&1 || :) | grep 'limited to one client'"));
 }

@@ -323,17 +323,16 @@ impl Client<'_> {
     fn check(&self, export: &ExportHandle) -> Result<(), String> {
         let store = &self.admission.store;
         let name = export.name();
-        let requests = export.counters.requests();
         let is_destination = export.handover() == HandoverStage::Incoming;
         if export.is_in_handover()
-            && !store.read(name, |r| r.admits_in_handover(self.id, requests, is_destination))
+            && !store.read(name, |r| r.admits_in_handover(self.id, is_destination))
         {
             return Err(format!(
                 "export {name:?} is being handed over, and admits no other client"
             ));
         }
         if self.is_limited(export)
-            && let Some(other) = store.read(name, |r| r.other_client(self.id, requests))
+            && let Some(other) = store.read(name, |r| r.other_client(self.id))
         {
             return Err(format!(
                 "export {name:?} is limited to one client, and {other} is using it; stop that client, or run the \
@@ -341,6 +340,11 @@ impl Client<'_> {
             ));
         }
         Ok(())
+    }
+
+    /// Whether this client may open several connections to `export`, and sees one cache through all of them.
+    pub(crate) fn may_add_connections(&self, export: &ExportHandle) -> bool {
+        export.config.mode != Mode::Shared && (self.id.is_process() || !self.is_limited(export))
     }
 
     fn is_limited(&self, export: &ExportHandle) -> bool {
@@ -352,7 +356,7 @@ impl Client<'_> {
     /// Admits the client to the `target` that it has chosen. The checks of [`find`](Self::find) are repeated, because
     /// nothing was reserved there. No await separates them from the recording, so two clients cannot both pass.
     pub(crate) fn connect(&mut self, target: Target) -> Result<Admitted, Denial> {
-        let (name, size_bytes, requests, is_limited) = match &target {
+        let (name, size_bytes, is_limited) = match &target {
             Target::Export(export) => {
                 if export.disconnect.is_cancelled() {
                     return Err(Denial::Withdrawn);
@@ -361,17 +365,16 @@ impl Client<'_> {
                     return Err(Denial::GrantLost);
                 }
                 self.check(export).map_err(|_| Denial::OtherClient)?;
-                let requests = export.counters.requests();
-                (export.name(), export.info().size_bytes, requests, self.is_limited(export))
+                (export.name(), export.info().size_bytes, self.is_limited(export))
             }
             Target::Stale(name, _) => {
-                (&**name, self.staleness(name).ok_or(Denial::OtherClient)?.size_bytes, 0, false)
+                (&**name, self.staleness(name).ok_or(Denial::OtherClient)?.size_bytes, false)
             }
         };
         let connection = self.admission.store.next_connection_id();
         let (kind, is_ambiguous) = self.admission.store.update(name, |record| {
             record.size_bytes = record.size_bytes.max(size_bytes);
-            let kind = record.connect(connection, (self.id, self.aliases), requests, is_limited);
+            let kind = record.connect(connection, (self.id, self.aliases), is_limited);
             (kind, record.is_ambiguous(self.id))
         });
         let writes = match &target {

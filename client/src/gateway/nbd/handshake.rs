@@ -18,7 +18,6 @@ use crate::{
         metrics::OpenSession,
     },
     nbd::{ExportInfo, Lookup},
-    open::Mode,
     session::LocalVolume,
 };
 
@@ -118,7 +117,7 @@ async fn look_up(
 ) -> Result<Vec<ExportInfo>, String> {
     let attached = |export: &Rc<ExportHandle>| ExportInfo {
         description: format!("Tidewater volume {}", export.config.volume),
-        multi_conn: export.config.mode != Mode::Shared,
+        multi_conn: client.may_add_connections(export),
         sole: client.has_default,
         ..describe(export.name().to_owned(), export.info())
     };

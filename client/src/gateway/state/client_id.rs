@@ -67,7 +67,7 @@ impl ClientId {
         if let Self::Process { pid, .. } = self { Some(pid) } else { None }
     }
 
-    pub(super) fn is_process(self) -> bool {
+    pub(crate) fn is_process(self) -> bool {
         matches!(self, Self::Process { .. })
     }
 

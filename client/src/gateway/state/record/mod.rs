@@ -179,9 +179,6 @@ pub(crate) struct ExportRecord {
     /// Whether the last handshake that met a lasting stale mark was refused.
     #[serde(skip)]
     pub(crate) has_refused: bool,
-    /// The export's request count when its current client connected.
-    #[serde(skip)]
-    first_request: u64,
 }
 
 /// How a connection relates to its client's earlier ones.
@@ -264,16 +261,11 @@ impl ExportRecord {
     }
 
     /// Whether `id` may connect while both hosts of a handover are attached (INV-HANDOVER).
-    pub(crate) fn admits_in_handover(
-        &self,
-        id: ClientId,
-        requests: u64,
-        is_destination: bool,
-    ) -> bool {
+    pub(crate) fn admits_in_handover(&self, id: ClientId, is_destination: bool) -> bool {
         let own = || self.entries.iter().filter(|entry| entry.client == id);
         // On either host, the present client may reconnect or add a connection. A stale one only gets errors.
         own().any(|entry| entry.connection.is_none() && entry.is_stale)
-            || own().any(Entry::is_active) && self.other_client(id, requests).is_none()
+            || own().any(Entry::is_active) && self.other_client(id).is_none()
             // Only the destination accepts a new client, once, and not one with an outdated cache.
             || is_destination && self.awaits_first_client && !own().any(|entry| entry.is_stale)
     }
@@ -332,8 +324,8 @@ impl ExportRecord {
         self.entries.iter().position(|entry| entry.client == client && entry.connection.is_none())
     }
 
-    /// The client that excludes `client` from an export for one client, which has served `requests` so far.
-    pub(crate) fn other_client(&self, client: ClientId, requests: u64) -> Option<ClientId> {
+    /// The client that excludes `client` from an export for one client.
+    pub(crate) fn other_client(&self, client: ClientId) -> Option<ClientId> {
         if !self.is_ambiguous(client) && self.reconnects(client) {
             return None;
         }
@@ -341,11 +333,8 @@ impl ExportRecord {
             _ if !entry.is_active() => false,
             // Only a process is known to be still running. A dead host must not block the export.
             None => entry.client.is_process(),
-            // A user or an address may stand for several clients, but each opens all its connections before its
-            // first request.
-            Some(_) => {
-                entry.client != client || !client.is_process() && requests != self.first_request
-            }
+            // A user or an address may stand for several clients, so each of its connections counts as one.
+            Some(_) => entry.client != client || !client.is_process(),
         };
         self.entries.iter().find(is_other).map(|entry| entry.client)
     }
@@ -355,7 +344,6 @@ impl ExportRecord {
         &mut self,
         id: u64,
         (client, aliases): (ClientId, Aliases),
-        requests: u64,
         is_limited: bool,
     ) -> ConnectionKind {
         if let Some(staleness) = self.staleness(client, aliases) {
@@ -366,9 +354,6 @@ impl ExportRecord {
             if let Some(mark) = mark.filter(|_| !self.reconnects(client)) {
                 self.take_over(mark, Entry { is_stale: true, ..Entry::new(client, aliases) });
             }
-        }
-        if self.entries.iter().all(|entry| entry.connection.is_none() || entry.is_stale) {
-            self.first_request = requests;
         }
         let is_ambiguous = self.is_ambiguous(client);
         if let Some(entry) = self.interrupted(client).map(|at| &mut self.entries[at]) {

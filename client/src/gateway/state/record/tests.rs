@@ -26,7 +26,7 @@ fn reply(record: &ExportRecord) -> rpc::SyncClientsReply {
 fn cut_off(client: ClientId) -> ExportRecord {
     let mut record = ExportRecord { is_replicated: true, ..ExportRecord::default() };
     record.attached(version(1));
-    record.connect(0, plain(client), 0, true);
+    record.connect(0, plain(client), true);
     record.disconnect(0, Departure::CutOff);
     record
 }
@@ -50,7 +50,7 @@ proptest! {
             let (cached, connection) = &mut model[pid as usize];
             match (step, *connection) {
                 (0, None) => {
-                    let is_stale = record.connect(id, plain(process(pid)), 0, false) == ConnectionKind::Stale;
+                    let is_stale = record.connect(id, plain(process(pid)), false) == ConnectionKind::Stale;
                     prop_assert_eq!(is_stale, *cached.get_or_insert(generation) != generation);
                     *connection = Some(id);
                 }
@@ -99,16 +99,15 @@ fn the_stored_format_is_stable() {
 #[test]
 fn a_destination_admits_one_new_client_even_across_a_restart() {
     let mut record = ExportRecord::default();
-    let admitted = |record: &ExportRecord| {
-        [1, 2, 3].map(|pid| record.admits_in_handover(process(pid), 0, true))
-    };
+    let admitted =
+        |record: &ExportRecord| [1, 2, 3].map(|pid| record.admits_in_handover(process(pid), true));
     record.attached(version(1));
-    assert!(!record.admits_in_handover(process(1), 0, false), "a source admits nobody");
-    record.connect(1, plain(process(1)), 0, false);
+    assert!(!record.admits_in_handover(process(1), false), "a source admits nobody");
+    record.connect(1, plain(process(1)), false);
     record.attached(version(2));
     assert_eq!(admitted(&record), [false, true, true], "the first client has an old cache");
     record.disconnect(1, Departure::Left);
-    record.connect(2, plain(process(2)), 0, false);
+    record.connect(2, plain(process(2)), false);
     assert_eq!(admitted(&record), [false, true, false]);
     record = serde_json::from_str(&serde_json::to_string(&record).unwrap()).unwrap();
     record.attached(version(2));
@@ -120,19 +119,19 @@ fn a_destination_admits_one_new_client_even_across_a_restart() {
 #[test]
 fn a_client_may_have_several_connections_and_keeps_the_export_while_disconnected() {
     let mut record = ExportRecord::default();
-    record.connect(1, plain(process(1)), 0, true);
-    assert_eq!([1, 2].map(|pid| record.other_client(process(pid), 9)), [None, Some(process(1))]);
+    record.connect(1, plain(process(1)), true);
+    assert_eq!([1, 2].map(|pid| record.other_client(process(pid))), [None, Some(process(1))]);
     record.disconnect(1, Departure::CutOff);
-    assert_eq!([1, 2].map(|pid| record.other_client(process(pid), 9)), [None, Some(process(1))]);
+    assert_eq!([1, 2].map(|pid| record.other_client(process(pid))), [None, Some(process(1))]);
     record.prune(|_| true);
 
     let remote = ClientId::Host([192, 0, 2, 1].into());
-    record.connect(2, plain(remote), 9, true);
-    assert_eq!([9, 10].map(|requests| record.other_client(remote, requests)), [None, Some(remote)]);
+    record.connect(2, plain(remote), true);
+    assert_eq!(record.other_client(remote), Some(remote), "the address may have two clients");
     record.disconnect(2, Departure::CutOff);
-    assert_eq!(record.other_client(process(2), 10), None, "a dead host must not block the export");
-    record.connect(3, plain(process(2)), 10, true);
-    assert_eq!(record.connect(4, plain(remote), 10, true), ConnectionKind::Stale);
+    assert_eq!(record.other_client(process(2)), None, "a dead host must not block the export");
+    record.connect(3, plain(process(2)), true);
+    assert_eq!(record.connect(4, plain(remote), true), ConnectionKind::Stale);
 }
 
 proptest! {
@@ -143,7 +142,7 @@ proptest! {
         let (mut generation, mut has_changed) = (1, false);
         for (id, step) in (1..).zip(steps) {
             if step < 4 {
-                let kind = record.connect(id, plain(REMOTE), 0, true);
+                let kind = record.connect(id, plain(REMOTE), true);
                 prop_assert_eq!(kind == ConnectionKind::Stale, has_changed, "INV-CONTINUITY");
                 let departures = [Departure::Left, Departure::Reset, Departure::CutOff, Departure::LeftAfterWrites];
                 record.disconnect(id, departures[usize::from(step)]);
@@ -166,29 +165,25 @@ fn only_a_forgotten_mark_ends_a_lasting_entry() {
     let request = record.request("v");
     let mut forgotten = reply(&record);
     record.merge(&request, &rpc::SyncClientsReply { marks: Vec::new(), ..forgotten.clone() });
-    assert_eq!(
-        record.connect(1, plain(REMOTE), 0, true),
-        ConnectionKind::Stale,
-        "restored metadata"
-    );
+    assert_eq!(record.connect(1, plain(REMOTE), true), ConnectionKind::Stale, "restored metadata");
     forgotten.marks[0].set_state(ClientState::Forgotten);
     record.merge(&request, &forgotten);
     assert_eq!(record.request("v").removed, [forgotten.marks[0].id]);
-    assert_eq!(record.connect(2, plain(REMOTE), 0, true), ConnectionKind::New);
+    assert_eq!(record.connect(2, plain(REMOTE), true), ConnectionKind::New);
 }
 
 #[test]
 fn a_reset_connection_is_stale_after_a_change_but_locks_no_successor_out() {
     for is_changed in [false, true] {
         let mut record = ExportRecord { is_replicated: true, ..ExportRecord::default() };
-        record.connect(1, plain(REMOTE), 0, true);
+        record.connect(1, plain(REMOTE), true);
         record.disconnect(1, Departure::Reset);
         assert!(!record.awaits_reconnect(), "a killed client must not keep its volume");
         if is_changed {
             record.invalidate();
         }
         for id in [2, 3] {
-            let kind = record.connect(id, plain(REMOTE), 0, true);
+            let kind = record.connect(id, plain(REMOTE), true);
             assert_eq!(kind == ConnectionKind::Stale, is_changed);
             record.disconnect(id, Departure::LeftAfterWrites);
         }
@@ -199,8 +194,8 @@ fn a_reset_connection_is_stale_after_a_change_but_locks_no_successor_out() {
 fn a_resumed_address_still_excludes_a_second_client() {
     let mut record = cut_off(REMOTE);
     record.entries.push(Entry::new(REMOTE, Aliases::default()));
-    assert_eq!(record.connect(1, plain(REMOTE), 0, true), ConnectionKind::Resumed);
-    assert_eq!(record.other_client(REMOTE, 1), Some(REMOTE));
+    assert_eq!(record.connect(1, plain(REMOTE), true), ConnectionKind::Resumed);
+    assert_eq!(record.other_client(REMOTE), Some(REMOTE));
 }
 
 #[test]
@@ -213,10 +208,10 @@ fn a_replacement_adopts_a_client_only_if_no_writer_came_in_between() {
         record.adopt(&before);
         record
     };
-    assert_eq!(replace(2).connect(1, plain(REMOTE), 0, true), ConnectionKind::Resumed);
+    assert_eq!(replace(2).connect(1, plain(REMOTE), true), ConnectionKind::Resumed);
     assert_eq!(replace(2).request("v").marks[0].replaces, before.marks[0].id);
-    assert_eq!(replace(3).connect(1, plain(REMOTE), 0, true), ConnectionKind::Stale);
+    assert_eq!(replace(3).connect(1, plain(REMOTE), true), ConnectionKind::Stale);
     let mut record = replace(2);
-    assert_eq!(record.connect(1, plain(process(1)), 0, false), ConnectionKind::New);
-    assert_eq!(record.connect(2, plain(REMOTE), 0, false), ConnectionKind::Stale);
+    assert_eq!(record.connect(1, plain(process(1)), false), ConnectionKind::New);
+    assert_eq!(record.connect(2, plain(REMOTE), false), ConnectionKind::Stale);
 }
