@@ -138,8 +138,9 @@ impl Subscription {
             tracing::warn!(
                 %gate,
                 %error,
-                "cannot use a gate; in a cluster with TLS, the agent and the redirector both need \
-                 this release and a valid certificate for the program (--tls-dir)"
+                "cannot use a gate; with TLS, the agent and the redirector both need this release and a valid \
+                 certificate for the program (--tls-dir); without TLS, the redirector must run as root, as the \
+                 agent's user, or in the agent's --gate-group"
             );
         } else {
             tracing::debug!(%gate, %error, "gate is unreachable");
