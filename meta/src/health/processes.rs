@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::{
-    rpc::{CertificateHolder, ProcessReport, TlsHealth},
-    tls::pki::{Certificate, Line},
-};
+use prost::Message;
+use tidewater_proto::rpc::{CertificateHolder, PresentedCertificate, ProcessReport, TlsHealth};
 
 use super::detector::Millis;
 
@@ -44,26 +42,9 @@ struct Service {
     is_gateway: bool,
 }
 
-/// The ways in which a revocation can select a process's certificate.
-#[derive(Default)]
-pub(crate) struct Presented {
-    pub(crate) name: String,
-    pub(crate) serial: Vec<u8>,
-    /// The certificate's own line, followed by those with which it is revoked. Empty in plaintext.
-    pub(crate) lines: Vec<Line>,
-}
-
-impl Presented {
-    pub(crate) fn new(name: String, chain: &[Certificate]) -> Self {
-        let Some(leaf) = chain.first() else { return Self::default() };
-        let terms = leaf.terms();
-        let lines = chain.iter().map(Certificate::line).chain(terms.host).chain(terms.login_of);
-        Self { name, serial: leaf.serial.clone(), lines: lines.collect() }
-    }
-}
-
 struct LatestReport {
-    certificate: Presented,
+    certificate: PresentedCertificate,
+    clients: Vec<PresentedCertificate>,
     first: Millis,
     last: Millis,
     tls: TlsHealth,
@@ -82,7 +63,7 @@ impl Processes {
     pub(crate) fn heard(
         &mut self,
         caller: String,
-        certificate: Presented,
+        certificate: PresentedCertificate,
         report: ProcessReport,
         now: Millis,
     ) {
@@ -90,7 +71,11 @@ impl Processes {
             self.pruned = now;
             self.reports.retain(|_, heard| now.saturating_sub(heard.last) < FORGOTTEN_MS);
         }
-        let ProcessReport { mut host, pid, is_gateway, tls } = report;
+        let ProcessReport { mut host, pid, is_gateway, tls, clients } = report;
+        // A message of any size would otherwise stay in memory.
+        let is_bounded = |client: &PresentedCertificate| client.encoded_len() <= TEXT_BYTES_MAX;
+        let clients = clients.into_iter().filter(is_bounded);
+        let clients = clients.take(PresentedCertificate::PER_REPORT_MAX).collect();
         // Whether a gateway admits plaintext NBD clients is its owner's choice.
         let mut tls = TlsHealth { accepts_plaintext: false, ..tls.unwrap_or_default() };
         tls.expiring.truncate(EXPIRING_MAX);
@@ -105,7 +90,7 @@ impl Processes {
         if first.is_some() || self.reports.len() < PROCESSES_MAX {
             self.reports.insert(
                 key,
-                LatestReport { certificate, first: first.unwrap_or(now), last: now, tls },
+                LatestReport { certificate, clients, first: first.unwrap_or(now), last: now, tls },
             );
         }
     }
@@ -138,24 +123,31 @@ impl Processes {
         reporters.collect()
     }
 
-    /// The running processes whose certificates are `selected`.
+    /// The running processes, and the connected clients of gateways, whose certificates are `selected`.
     pub(crate) fn certificate_holders(
         &self,
         now: Millis,
-        selected: impl Fn(&Presented) -> bool,
+        selected: impl Fn(&PresentedCertificate) -> bool,
     ) -> Vec<CertificateHolder> {
-        let running = self.reports.iter().filter(|(_, heard)| {
-            now.saturating_sub(heard.last) < SILENT_MS && selected(&heard.certificate)
-        });
-        let holders = running.filter_map(|((service, pid), heard)| {
+        let running =
+            self.reports.iter().filter(|(_, heard)| now.saturating_sub(heard.last) < SILENT_MS);
+        let mut holders = Vec::new();
+        for ((service, pid), heard) in running {
             let kind = if service.is_gateway { "gateway" } else { "client" };
-            Some(CertificateHolder {
-                line: heard.certificate.lines.first()?.to_string(),
-                host: service.host.clone(),
-                process: format!("{kind} {}, pid {pid}", service.caller),
-            })
-        });
-        holders.collect()
+            let process = format!("{kind} {}, pid {pid}", service.caller);
+            let holder =
+                |line, process| CertificateHolder { line, host: service.host.clone(), process };
+            // Without a line, `cert list` does not show the gateway's host as one that has the client's certificate.
+            if heard.clients.iter().any(&selected) {
+                holders.push(holder(String::new(), format!("an NBD client of {process}")));
+            }
+            if let Some(line) = heard.certificate.lines.first()
+                && selected(&heard.certificate)
+            {
+                holders.push(holder(line.clone(), process));
+            }
+        }
+        holders
     }
 
     /// A subject and a message for each process that can no longer report, because its certificate has expired. It is
@@ -207,7 +199,7 @@ mod tests {
         let mut processes = Processes::default();
         processes.heard(
             "admin:alice".to_owned(),
-            Presented::default(),
+            PresentedCertificate::default(),
             ProcessReport::default(),
             0,
         );
@@ -219,8 +211,13 @@ mod tests {
     fn silent_process_is_listed_until_it_restarts_or_is_forgotten() {
         let mut processes = Processes::default();
         let mut report = |host: &str, pid, now| {
-            let report = ProcessReport { host: host.to_owned(), pid, is_gateway: true, tls: None };
-            processes.heard("server:g".to_owned(), Presented::default(), report, now);
+            let report = ProcessReport {
+                host: host.to_owned(),
+                pid,
+                is_gateway: true,
+                ..Default::default()
+            };
+            processes.heard("server:g".to_owned(), PresentedCertificate::default(), report, now);
         };
         report("a", 1, 0);
         report("b\n", 1, 0);

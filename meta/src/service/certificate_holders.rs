@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{
     ids::MetaId,
-    rpc::{self, CertificateHolder},
+    rpc::{self, CertificateHolder, PresentedCertificate},
     tls::pki::{Line, serial_number},
 };
 
 use super::certificates::parse_chain;
 use crate::{
     consensus::{Consensus, Reply},
-    health::{detector::Millis, holders::EXPIRE_AFTER, processes::Presented},
+    health::{detector::Millis, holders::EXPIRE_AFTER},
     issuer::{IssuerChain, credentials, published},
     reports::Clients,
     state::State,
@@ -44,13 +44,13 @@ impl Selection {
         Ok(selection)
     }
 
-    fn includes(&self, certificate: &Presented) -> bool {
+    fn includes(&self, certificate: &PresentedCertificate) -> bool {
         if !self.name.is_empty() {
             return certificate.name == self.name;
         }
         self.lines.is_empty()
             || certificate.serial == self.serial
-            || certificate.lines.iter().any(|line| self.lines.contains(line))
+            || self.lines.iter().any(|line| certificate.lines.contains(&line.to_string()))
     }
 }
 
@@ -101,8 +101,11 @@ fn servers(
     let certificates = &state.security.certificates;
     let mut holders = Vec::new();
     for (line, row) in certificates.rows() {
-        let lines = vec![line];
-        let certificate = Presented { name: row.name.clone(), serial: row.serial.clone(), lines };
+        let certificate = PresentedCertificate {
+            name: row.name.clone(),
+            serial: row.serial.clone().into(),
+            lines: vec![line.to_string()],
+        };
         if !selection.includes(&certificate) || lists.names_line(line) || lists.names_replaced(line)
         {
             continue;

@@ -18,7 +18,6 @@ use tokio::{net::TcpStream, time::timeout};
 use super::{access::caller_chain, unary_service};
 use crate::{
     consensus::{Consensus, Reply, caller::caller},
-    health::processes::Presented,
     reports::Clients,
     state::{
         command::Command,
@@ -44,7 +43,7 @@ async fn sync_revocations(
     consensus.linearized().await?;
     if let Some(report) = request.process {
         let name = caller().map(|who| who.name.clone()).unwrap_or_default();
-        let certificate = Presented::new(name, &caller_chain());
+        let certificate = rpc::PresentedCertificate::of(name, &caller_chain());
         let caller = caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
         clients.processes().heard(caller, certificate, report, consensus.now());
     }

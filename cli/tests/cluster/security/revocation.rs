@@ -45,8 +45,9 @@ fn published_list_reaches_every_process_and_survives_restarts() {
          --image-opts driver=nbd,host=127.0.0.1,port={port},export=db,tls-creds=t > reads 2>&1"
     ));
     site.shell.await_code("grep -q 'read 4096/4096' reads", 0);
+    site.until("alice", "cert revoke bob", |ran| ran.stderr.contains("an NBD client of gateway"));
     site.shell.run(&format!(
-        "cp -r ca copy; {AS_ALICE} cert revoke --ca ca --cert bob/client-cert.pem -o json | grep '\"published\": true'"
+        "cp -r ca copy; {AS_ALICE} cert revoke --yes --ca ca --cert bob/client-cert.pem -o json | grep '\"published\": true'"
     ));
     site.shell.await_code("grep -q 'read failed' reads", 0);
     drop(reader);

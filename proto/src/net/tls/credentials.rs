@@ -1,7 +1,7 @@
 //! A process's credentials: reloading them, and ending connections whose peer is no longer valid.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
@@ -19,7 +19,7 @@ use rustls::{
 };
 
 use super::{
-    Identity, LoadError, cache,
+    Identity, LoadError, Role, cache,
     certificate::Certificate,
     lineage::Line,
     material::{Files, Material},
@@ -240,6 +240,18 @@ impl Credentials {
             due.extend(Expiry::in_chain(&peer.chain, &peer.identity, now));
         }
         due.into_iter().collect()
+    }
+
+    /// The distinct certificates of the connected peers that are not servers.
+    pub(super) fn client_certificates(&self) -> Vec<rpc::PresentedCertificate> {
+        let mut clients = self.peers();
+        clients.retain(|peer| peer.identity.role != Role::Server);
+        let presented = clients.iter().map(|peer| {
+            let presented = rpc::PresentedCertificate::of(peer.identity.name.clone(), &peer.chain);
+            (presented.serial.clone(), presented)
+        });
+        let distinct: BTreeMap<_, _> = presented.collect();
+        distinct.into_values().take(rpc::PresentedCertificate::PER_REPORT_MAX).collect()
     }
 
     /// Why peers refuse this process's certificate, if it has expired or is known to be revoked.

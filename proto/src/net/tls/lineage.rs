@@ -9,6 +9,7 @@ use x509_parser::extensions::GeneralName;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::{Identity, Role, certificate::Certificate};
+use crate::rpc;
 
 /// The common name of a cluster's issuer starts with this.
 pub const ISSUER_NAME: &str = "Tidewater issuer";
@@ -69,6 +70,20 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex(&self.0))
+    }
+}
+
+impl rpc::PresentedCertificate {
+    /// Maximum number of clients' certificates in a gateway's report.
+    pub const PER_REPORT_MAX: usize = 256;
+
+    /// Describes the `chain` of the identity `name`. The chain is empty in plaintext.
+    pub fn of(name: String, chain: &[Certificate]) -> Self {
+        let Some(leaf) = chain.first() else { return Self::default() };
+        let terms = leaf.terms();
+        let lines = chain.iter().map(Certificate::line).chain(terms.host).chain(terms.login_of);
+        let lines = lines.map(|line| line.to_string()).collect();
+        Self { name, serial: leaf.serial.clone().into(), lines }
     }
 }
 

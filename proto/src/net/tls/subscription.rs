@@ -161,6 +161,7 @@ impl Follower {
             pid: std::process::id(),
             is_gateway: subscriber == Subscriber::Gateway,
             tls: Some(rpc::TlsHealth { published_hash: self.hash, ..self.credentials.health() }),
+            clients: self.credentials.client_certificates(),
         });
         let request = rpc::SyncRevocationsRequest { hash: self.hash, process };
         let call = |channel| {
