@@ -543,7 +543,8 @@ async fn a_client_that_reconnects_to_another_volume_fails_but_a_new_one_is_serve
             std::fs::read_dir(&directory).expect("listed").flatten().next().expect("a record");
         let record = std::fs::read_to_string(file.path()).expect("read");
         let mut record: serde_json::Value = serde_json::from_str(&record).expect("JSON");
-        *record.pointer_mut("/contents/volume").expect("the volume's id") = 99.into();
+        // The file holds the boot id, followed by the record.
+        *record.pointer_mut("/1/contents/volume").expect("the volume's id") = 99.into();
         std::fs::write(file.path(), record.to_string()).expect("saved");
 
         let gateway = Running::with_options(&fake, Mode::Exclusive, recording).await;
