@@ -170,6 +170,7 @@ fn space_needed(scenario: Scenario, args: &Options) -> u64 {
 fn start(
     args: &Options,
     size_bytes: u64,
+    one_client: bool,
     screen: &Screen,
 ) -> Result<(Cluster, u64, Daemon), Failure> {
     let spec = ClusterSpec {
@@ -178,6 +179,7 @@ fn start(
         devices: vec![DeviceSpec { capacity_bytes: size_bytes * 2, ..DeviceSpec::default() }],
         repair_delay: Duration::from_mins(1),
         slow_hold: Some(SLOW_HOLD),
+        one_client: Some(one_client),
         ..ClusterSpec::default()
     };
     let metas = spec.metas;
@@ -217,7 +219,7 @@ pub fn serve(
     };
     let screen = Screen::messages();
     screen.print_line("tidewater demo: a temporary cluster; its data is deleted on exit");
-    let (mut cluster, _, gateway) = start(args, size_bytes, &screen)?;
+    let (mut cluster, _, gateway) = start(args, size_bytes, true, &screen)?;
     let _console = announce(args, &cluster, &screen)?;
     on_ready(&cluster.nbd_uri(gateway, VOLUME))?;
     let ended = runtime.block_on(async {
@@ -250,7 +252,8 @@ fn run_with_faults(args: &Options, size_bytes: u64) -> Result<(), Failure> {
     screen.print_line(
         "tidewater demo: a temporary cluster under load and faults; every read is checked",
     );
-    let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
+    // The volume holds only generated data. A second client may change that data, to show that the check notices.
+    let (mut cluster, volume, gateway) = start(args, size_bytes, false, &screen)?;
     let _console = announce(args, &cluster, &screen)?;
     screen.print_line(&format!(
         "volume     {} {}, {REPLICAS} replicas per segment, at {}   seed {seed}",
