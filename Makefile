@@ -214,9 +214,10 @@ jepsen: deps-system
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build
-	scripts/deps.sh build test
+	scripts/deps.sh $(test_tools)
 	$(rocksdb)
-	exec scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
+	scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
+	exec scripts/test.sh --run-ignored only -E 'test(traffic_passes_between_releases)'
 
 # The simulator's ignored tests are its own planted bugs.
 mutants: deps-system
