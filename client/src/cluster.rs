@@ -41,7 +41,7 @@ pub(crate) mod volume_ref;
 use std::{env, fmt, sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    meta_client::{CallError, CallTimeouts, MetaClient, MetaError},
+    meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc,
     tls::{Choice, Credentials, Subscriber},
 };
@@ -282,19 +282,17 @@ impl Cluster {
         &self.endpoints
     }
 
-    /// Sends `request` with `call`, with the usual retries, for a caller that branches on the reason of a refusal.
+    /// Sends `request` with `call`, with the usual retries. `call` builds the client of its gRPC service.
     #[doc(hidden)]
-    pub async fn call_with_reason<Q: Clone, R, Fut>(
+    pub async fn call_service<Q: Clone, R, Fut>(
         &self,
         request: Q,
         call: impl Fn(Channel, Q) -> Fut,
-    ) -> Result<R, CallError>
+    ) -> Result<R, MetaError>
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.meta
-            .call_with_reason(self.timeouts, move |channel| call(channel, request.clone()))
-            .await
+        self.meta.call_service(self.timeouts, move |channel| call(channel, request.clone())).await
     }
 
     /// Returns the configured addresses, followed by the learned ones. The latter may have passed to another cluster.

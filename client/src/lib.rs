@@ -151,7 +151,7 @@ pub use session::simulation;
 pub use session::{CloseError, OpenError, Window};
 pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{
-    meta_client::{CallError, MetaCode, MetaError},
+    meta_client::{MetaCode, MetaError},
     reason::Reason,
     record::Durability,
     rpc, tls,

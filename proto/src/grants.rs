@@ -163,7 +163,7 @@ impl VolumeNames {
                 client.get_volume_names(rpc::VolumeNamesRequest { hash }).await
             };
             let mut is_refused = false;
-            match meta.call_with_reason(CALL, call).await {
+            match meta.call_service(CALL, call).await {
                 Ok(reply) if reply.hash == hash => {}
                 Ok(reply) => {
                     hash = reply.hash;

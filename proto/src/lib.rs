@@ -24,7 +24,6 @@ pub mod aligned;
 pub mod background;
 pub mod checksum;
 pub mod coded;
-mod compat;
 pub mod entry;
 pub mod erasure;
 pub mod feature_level;

@@ -5,12 +5,6 @@ use crate::{ids::RunId, meta_client::MetaError, reason::Reason};
 /// The first release took run ids from version 4 UUIDs, so it never set this bit.
 const RECORDED: u64 = 1 << 15;
 
-/// Start of the message with which meta refuses a directory. Released chunkservers match it.
-pub const REFUSAL: &str = "stale or duplicate data directory";
-
-/// Follows [`REFUSAL`] and a colon if the original of the directory is in use. Released chunkservers match it.
-pub const DUPLICATE: &str = "another copy of it is running";
-
 /// A meta node that is more revisions behind a chunkserver than this does not serve it. A restore of the metadata skips
 /// far more.
 pub const REVISION_LAG_MAX: u64 = 1 << 20;
@@ -27,10 +21,5 @@ pub fn is_recorded(run: RunId) -> bool {
 
 /// Whether meta refused a registration because the directory is stale or duplicated.
 pub fn is_refusal(error: &MetaError) -> bool {
-    matches!(error.reason(), Reason::StaleDirectory | Reason::DuplicateDirectory)
-}
-
-/// Whether meta refused a registration because the original of the directory is in use.
-pub fn is_duplicate(error: &MetaError) -> bool {
-    error.reason() == Reason::DuplicateDirectory
+    matches!(error.reason, Reason::StaleDirectory | Reason::DuplicateDirectory)
 }

@@ -91,18 +91,17 @@ impl Reason {
         status
     }
 
-    /// Returns `None` if the server sent no reason. Releases up to 0.3.0 never send one.
-    pub(crate) fn sent_with(status: &Status) -> Option<Self> {
-        Some(Self::from_name(status.metadata().get(KEY)?.to_str().unwrap_or_default()))
+    /// Returns the reason in a server's reply, or [`Other`](Self::Other) if the reply has none.
+    pub(crate) fn sent_with(status: &Status) -> Self {
+        let name = status.metadata().get(KEY).and_then(|name| name.to_str().ok());
+        name.map_or(Self::Other, Self::from_name)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
-    use crate::meta_client::{CallError, MetaCode, MetaError};
+    use crate::meta_client::{MetaCode, MetaError};
 
     /// Passes `status` through its HTTP encoding.
     fn received(status: Status) -> MetaError {
@@ -111,32 +110,15 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_on_the_wire_overrides_the_text() {
-        let reworded = received(Reason::Attached.attach_to(Status::failed_precondition("in use")));
-        assert_eq!(reworded.reason(), Reason::Attached);
-        assert_eq!(reworded, MetaError { code: MetaCode::Conflict, message: "in use".to_owned() });
+    fn the_reason_comes_from_the_metadata_and_never_from_the_message() {
+        let in_use = received(Reason::Attached.attach_to(Status::failed_precondition("in use")));
+        assert_eq!((in_use.code, in_use.reason), (MetaCode::Conflict, Reason::Attached));
+        assert_eq!(in_use.message, "in use");
 
         let mut misleading = Status::failed_precondition("volume \"attached\" is a standby");
+        assert_eq!(received(misleading.clone()).reason, Reason::Other);
         misleading.metadata_mut().insert(KEY, MetadataValue::from_static("of-a-later-release"));
-        assert_eq!(received(misleading).reason(), Reason::Other);
-    }
-
-    #[test]
-    fn a_kept_error_keeps_its_reason_after_many_other_refusals() {
-        let wrong_key = |volume: u32| {
-            received(Reason::WrongKey.attach_to(Status::invalid_argument(format!("v{volume}"))))
-        };
-        let errors: Vec<_> = (0..1_000).map(wrong_key).collect();
-        assert!(errors.iter().all(|error| error.reason() == Reason::WrongKey));
-    }
-
-    #[test]
-    fn a_call_error_keeps_its_reason_when_its_message_changes() {
-        let status = Reason::KeysChanged.attach_to(Status::failed_precondition("outdated"));
-        let mut error = CallError::from(received(status));
-        error.message.insert_str(0, "cannot add a key: ");
-        assert_eq!(error.reason, Reason::KeysChanged);
-        assert_eq!(MetaError::from(error).reason(), Reason::KeysChanged);
+        assert_eq!(received(misleading).reason, Reason::Other);
     }
 
     #[test]
@@ -147,36 +129,6 @@ mod tests {
             let denied = received(status);
             assert_eq!((denied.code, denied.is_denied()), (MetaCode::Internal, true));
             assert_eq!(denied.message, "permission denied: no");
-        }
-    }
-
-    #[test]
-    fn the_messages_of_released_servers_keep_their_reasons() {
-        use Code::{FailedPrecondition as Conflict, NotFound, ResourceExhausted};
-        let stale = "stale or duplicate data directory: s1 has since run from another copy of it";
-        let duplicate = "stale or duplicate data directory: another copy of it is running as s1";
-        let lockout = "no quorum; issue new certificates to these meta nodes, then publish again";
-        for (code, message, reason) in [
-            (Conflict, "volume is attached in session 7 by program \"db\"", Reason::Attached),
-            (Conflict, "not enough space on s3: the restore needs 9 MiB", Reason::NotEnoughSpace),
-            (Conflict, stale, Reason::StaleDirectory),
-            (Conflict, duplicate, Reason::DuplicateDirectory),
-            (Conflict, lockout, Reason::QuorumLockout),
-            (Conflict, "cannot use a:1 as new meta node 2: no answer", Reason::UnusableMetaNode),
-            (Conflict, "join token 1f has expired", Reason::UnusableJoinToken),
-            (Conflict, "this node has lost acknowledged entries", Reason::LostEntries),
-            (Conflict, "the cluster is not initialised", Reason::Other),
-            (NotFound, "no join token \"1f\"; it may have expired", Reason::UnusableJoinToken),
-            (NotFound, "no snapshot \"s\" of volume \"v\"", Reason::UnknownSnapshot),
-            (NotFound, "migration 3 does not exist", Reason::UnknownMigration),
-            (NotFound, "decision 3 does not exist", Reason::UnknownDecision),
-            (NotFound, "no volume \"attached\"", Reason::Other),
-            (ResourceExhausted, "limit reached: 1000 servers", Reason::LimitReached),
-            (ResourceExhausted, "quota exceeded for prod/: 2 volumes", Reason::QuotaExceeded),
-            (Code::InvalidArgument, "unknown metric \"m\"; use n", Reason::UnknownMetric),
-            (Code::PermissionDenied, "call New, which has no access rule", Reason::UnknownMethod),
-        ] {
-            assert_eq!(received(Status::new(code, message)).reason(), reason, "{message}");
         }
     }
 }

@@ -20,10 +20,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::mend;
-
 const BLOCK_BYTES: u64 = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const TYPE_AT: usize = 6;

@@ -12,7 +12,7 @@ use tidewater_proto::{
     convert::Malformed,
     feature_level::BASE,
     ids::{SegmentId, ServerId, VolumeId},
-    meta_client::{CallError, MetaCode, MetaError},
+    meta_client::{MetaCode, MetaError},
     reason::Reason,
     record::ServerAddress,
     rpc,
@@ -87,7 +87,7 @@ pub(super) struct ControlLoop {
 pub(super) async fn register(
     control: &dyn Control,
     registration: &rpc::RegisterServerRequest,
-) -> Result<rpc::RegisterServerReply, CallError> {
+) -> Result<rpc::RegisterServerReply, MetaError> {
     loop {
         match control.register(registration.clone()).await {
             Ok(reply) => return Ok(reply),
@@ -251,7 +251,7 @@ impl ControlLoop {
 
     /// Registers again under the same run id, and lists the replicas if a restored metadata cluster needs
     /// them. After a failure, the next heartbeat reply repeats the request.
-    async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), CallError> {
+    async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), MetaError> {
         let registration = rpc::RegisterServerRequest {
             known_revision: self.revision.get(),
             ..self.registration.clone()

@@ -7,7 +7,7 @@ use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     ids::RunId,
     lineage::recorded_run,
-    meta_client::{CallError, CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
+    meta_client::{CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
     rpc,
 };
 
@@ -27,15 +27,13 @@ const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
 /// A pending metadata RPC. Boxing is acceptable because these calls are infrequent.
-pub(super) type Answer<'a, T, E = MetaError> = LocalBoxFuture<'a, Result<T, E>>;
+pub(super) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
 
 /// The calls that a chunkserver makes to the metadata cluster; as in `proto/proto/tidewater.proto`.
 pub(super) trait Control {
     /// Registers this run of the server process.
-    fn register(
-        &self,
-        request: rpc::RegisterServerRequest,
-    ) -> Answer<'_, rpc::RegisterServerReply, CallError>;
+    fn register(&self, request: rpc::RegisterServerRequest)
+    -> Answer<'_, rpc::RegisterServerReply>;
     /// Reports liveness and statistics.
     fn heartbeat(&self, request: rpc::HeartbeatRequest) -> Answer<'_, rpc::HeartbeatReply>;
     /// Lists this server's replicas for a restored cluster.
@@ -94,10 +92,8 @@ impl Control for MetaClient {
     fn register(
         &self,
         request: rpc::RegisterServerRequest,
-    ) -> Answer<'_, rpc::RegisterServerReply, CallError> {
-        Box::pin(self.call_with_reason(REGISTER, move |channel| {
-            let mut meta = rpc::meta_client::MetaClient::new(channel)
-                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+    ) -> Answer<'_, rpc::RegisterServerReply> {
+        Box::pin(self.call(REGISTER, move |mut meta| {
             let request = request.clone();
             async move { meta.register_server(request).await }
         }))

@@ -341,7 +341,7 @@ async fn start(
     if joined.as_ref().is_err_and(|error| error.reason == Reason::DuplicateDirectory) {
         runs::disown(&dir)?;
     }
-    joined.map_err(|error| ServerError::Register(error.into()))?;
+    joined.map_err(ServerError::Register)?;
     if !(1..=runs::REGISTERED_MAX).contains(&registration.recorded_runs.len()) {
         registration.recorded_runs = runs::registered(&dir, run)?;
     }

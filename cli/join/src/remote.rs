@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
 
 use tidewater_base::failure::{Code, Failure};
-use tidewater_client::{CallError, MetaCode, Reason};
+use tidewater_client::{MetaCode, MetaError, Reason};
 use tidewater_proto::{
     rpc::{self, join_request::Step},
     tls::join,
@@ -124,7 +124,7 @@ impl Remote<'_> {
                         if !reply.reason.is_empty() {
                             status = Reason::from_name(&reply.reason).attach_to(status);
                         }
-                        let error = CallError::from(&status);
+                        let error = MetaError::from(&status);
                         if !error.is_transient() {
                             return Err(refused(error, &request));
                         }
@@ -193,7 +193,7 @@ fn describe(error: &io::Error) -> String {
     }
 }
 
-fn refused(error: CallError, request: &rpc::JoinRequest) -> Failure {
+fn refused(error: MetaError, request: &rpc::JoinRequest) -> Failure {
     if request.enrolment.is_some() && error.reason != Reason::UnusableJoinToken {
         return Failure::from(error).hint(
             "correct the cause, then run this command again; --name chooses this host's name",

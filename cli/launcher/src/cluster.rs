@@ -217,7 +217,7 @@ impl Cluster {
         // The nodes give each other a second to answer, which an overloaded machine can exceed.
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
             let sent =
-                cluster.control.call_with_reason(request.clone(), |channel, request| async move {
+                cluster.control.call_service(request.clone(), |channel, request| async move {
                     rpc::meta_client::MetaClient::new(channel).init_cluster(request).await
                 });
             match cluster.runtime.block_on(sent) {

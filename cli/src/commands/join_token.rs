@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde::Serialize;
-use tidewater_client::{CallError, MetaCode};
+use tidewater_client::{MetaCode, MetaError};
 use tidewater_join::{Invite, Token, create_host_token, new_secret, sha256};
 use tidewater_proto::{
     meta_client::endpoint,
@@ -222,7 +222,7 @@ async fn check_accepted(
             tls::grpc::channel(&endpoint(address)?.timeout(context.timeout), Some(credentials));
         match MetaClient::new(channel).status(rpc::StatusRequest {}).await {
             Ok(_) => return Ok(()),
-            Err(status) => reason = CallError::from(&status).message,
+            Err(status) => reason = MetaError::from(&status).message,
         }
     }
     Err(Failure::new(

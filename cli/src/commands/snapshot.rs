@@ -217,7 +217,7 @@ async fn roll_back(
     }
     context.cluster.roll_back_to(target, true, show).await.map_err(|error| match &error {
         SnapshotError::Meta(refusal)
-            if refusal.code == MetaCode::NoRoom || refusal.reason() == Reason::NotEnoughSpace =>
+            if refusal.code == MetaCode::NoRoom || refusal.reason == Reason::NotEnoughSpace =>
         {
             Failure::from(error).hint("--no-undo needs less space, but cannot be cancelled")
         }

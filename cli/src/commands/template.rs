@@ -41,7 +41,7 @@ pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failur
     let to = retired_name(&name, VolumeId(row.id));
     let request = rpc::RenameVolumeRequest { name, to, volume_id: row.id, force: false };
     match cluster.rename_volume(request).await {
-        Err(error) if error.reason() == Reason::HarmfulRename => {
+        Err(error) if error.reason == Reason::HarmfulRename => {
             Err(Failure::from(error).hint(STOP_HOLDER))
         }
         retired => volume::show(context, &retired?),

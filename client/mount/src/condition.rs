@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::{
-    compat, control::Mount, file_system::FileSystem, helper::Task, registry::file, target::mounted,
+    control::Mount, file_system::FileSystem, helper::Task, registry::file, target::mounted,
 };
 
 /// The options with which the kernel marks a file system that has stopped accepting writes.
@@ -28,12 +28,10 @@ impl Mount {
     /// Whether the cluster has refused a write for lack of space within the last minute.
     pub fn lacks_cluster_space(&self) -> bool {
         let failed = self.entry.path(file::WRITE_FAILED).metadata().and_then(|f| f.modified());
-        let why = self.entry.text(file::WRITE_FAILED);
-        let is_full = |why: String| match self.entry.text(file::WRITE_ERRNO) {
-            Some(errno) => errno.parse() == Ok(libc::ENOSPC),
-            None => compat::means_no_space(&why),
-        };
-        why.is_some_and(is_full)
+        let errno = self.entry.text(file::WRITE_ERRNO);
+        // Clearing a failure empties its message, but leaves its error number.
+        self.entry.text(file::WRITE_FAILED).is_some()
+            && errno.is_some_and(|errno| errno.parse() == Ok(libc::ENOSPC))
             && failed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age.as_secs() < 60))
     }
 

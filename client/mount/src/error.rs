@@ -245,7 +245,7 @@ impl Error {
             Self::Open(OpenError::Meta { source, .. }) => match source.code {
                 MetaCode::NotFound => "check the name with `tidewater volume list`",
                 MetaCode::Conflict => "`tidewater attach list` shows the current holder",
-                _ if matches!(source.reason(), Reason::KeyRequired | Reason::WrongKey) => {
+                _ if matches!(source.reason, Reason::KeyRequired | Reason::WrongKey) => {
                     "an encrypted volume needs one of its keys, and any other volume must get none"
                 }
                 _ if source.is_denied() => "use a certificate that is granted the volume",

@@ -12,7 +12,6 @@
 
 mod backup;
 mod bind;
-mod compat;
 mod condition;
 mod control;
 mod disk;

@@ -195,8 +195,7 @@ impl Cluster {
     fn start(
         connect: impl Future<Output = Result<cluster::Cluster, MetaError>>,
     ) -> Result<Self, MetaError> {
-        let runtime = runtime()
-            .map_err(|e| MetaError { code: MetaCode::Internal, message: e.to_string() })?;
+        let runtime = runtime().map_err(|e| MetaError::new(MetaCode::Internal, e.to_string()))?;
         let cluster = runtime.block_on(connect)?;
         Ok(Self { cluster, runtime })
     }

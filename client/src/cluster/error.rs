@@ -49,7 +49,7 @@ impl Error {
 
     /// Returns the [reason](MetaError::reason) of the failure, if a call to the metadata cluster caused it.
     pub fn reason(&self) -> Option<Reason> {
-        self.meta().map(MetaError::reason)
+        self.meta().map(|error| error.reason)
     }
 
     fn meta(&self) -> Option<&MetaError> {

@@ -127,7 +127,7 @@ impl Cluster {
         };
         let ended = || {
             let message = format!("job {id} ended before it could be cancelled");
-            SnapshotError::Meta(MetaError { code: MetaCode::NotFound, message })
+            SnapshotError::Meta(MetaError::new(MetaCode::NotFound, message))
         };
         let jobs = self.list_jobs(rpc::ListJobsRequest::default()).await?.jobs;
         match jobs.iter().find(|job| job.id.eq_ignore_ascii_case(id.trim())) {

@@ -22,10 +22,6 @@ super::service_calls! {
     get_keys(GetVolumeRequest) -> VolumeKeys;
 }
 
-fn error(code: MetaCode, message: String) -> MetaError {
-    MetaError { code, message }
-}
-
 impl Cluster {
     /// Creates a volume that is [encrypted](crate::keys) with a new master key, which `secret` opens.
     ///
@@ -54,7 +50,7 @@ impl Cluster {
             "encrypted volumes need feature level {RELEASE_0_3}, but the cluster is at level {level}; upgrade every \
              server, then run `tidewater cluster upgrade finalize`"
         );
-        Err(error(MetaCode::Conflict, message))
+        Err(MetaError::new(MetaCode::Conflict, message))
     }
 
     /// Fails if opening `volume` with this [key directory](crate::Open::key_directory) would fail for its key.
@@ -106,7 +102,7 @@ impl VolumeRef {
     ///
     /// Fails if `secret` is wrong, `new` is already a key, or the volume has 32 keys or is a standby.
     pub async fn add_key(&self, secret: &Secret, new: &Secret, label: &str) -> Result<Key, Error> {
-        check_label(label).map_err(|message| error(MetaCode::Invalid, message))?;
+        check_label(label).map_err(|message| MetaError::new(MetaCode::Invalid, message))?;
         let name = self.name();
         let mut added = None::<Key>;
         let mut attempts = 0;
@@ -119,11 +115,11 @@ impl VolumeRef {
                     format!("the new {} is already key {} of volume {name:?}", slot.kind, slot.id);
                 // An unanswered attempt may have succeeded.
                 let added = added.filter(|key| key.id == slot.id);
-                return Ok(added.ok_or_else(|| error(MetaCode::Conflict, message))?);
+                return Ok(added.ok_or_else(|| MetaError::new(MetaCode::Conflict, message))?);
             }
             if keyring.describe(None).len() >= KEYS_MAX {
                 let message = format!("volume {name:?} has {KEYS_MAX} keys, which is the limit");
-                return Err(error(MetaCode::Conflict, message).into());
+                return Err(MetaError::new(MetaCode::Conflict, message).into());
             }
             let slot = unlocked.new_slot(new, label).await;
             let key = added.insert(unlocked.describe(&slot.id, Some(&slot)));
@@ -144,7 +140,7 @@ impl VolumeRef {
     pub async fn remove_key(&self, secret: &Secret, id: &str) -> Result<(), Error> {
         let failed = |code, cause: &str| {
             let name = self.name();
-            error(code, format!("cannot remove key {id:?} from volume {name:?}: {cause}"))
+            MetaError::new(code, format!("cannot remove key {id:?} from volume {name:?}: {cause}"))
         };
         let mut attempts = 0;
         loop {
@@ -167,7 +163,7 @@ impl VolumeRef {
     async fn commit(&self, keyring: Keyring, attempts: &mut u32) -> Result<bool, MetaError> {
         *attempts += 1;
         let sent =
-            self.cluster.call_with_reason(keyring.into_request(), |channel, request| async move {
+            self.cluster.call_service(keyring.into_request(), |channel, request| async move {
                 rpc::keys_client::KeysClient::new(channel).set_keys(request).await
             });
         match sent.await {

@@ -89,7 +89,7 @@ pub(super) fn identified(mut request: rpc::CreateSnapshotRequest) -> rpc::Create
 }
 
 pub(super) fn conflict(message: String) -> SnapshotError {
-    MetaError { code: MetaCode::Conflict, message }.into()
+    MetaError::new(MetaCode::Conflict, message).into()
 }
 
 /// Closes `volume`, even after an error: a leaked attachment would block the volume's deletion.

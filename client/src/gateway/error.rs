@@ -52,6 +52,6 @@ impl GatewayError {
     /// Whether an attach failed because the volume's key is missing or wrong.
     pub(super) fn lacks_key(&self) -> bool {
         let Self::Open(OpenError::Meta { source, .. }) = self else { return false };
-        matches!(source.reason(), Reason::KeyRequired | Reason::WrongKey)
+        matches!(source.reason, Reason::KeyRequired | Reason::WrongKey)
     }
 }

@@ -3,7 +3,7 @@
 use std::{fmt, path::PathBuf};
 
 use tidewater_proto::{
-    meta_client::{CallError, CallTimeouts, MetaClient, MetaCode, MetaError},
+    meta_client::{CallTimeouts, MetaClient, MetaCode, MetaError},
     reason::Reason,
     rpc::{self, keys_client::KeysClient},
 };
@@ -156,7 +156,7 @@ impl Access {
 
 /// An [`Invalid`](crate::MetaCode::Invalid) error that has a reason, as if the leader had sent it.
 pub(crate) fn refusal(reason: Reason, message: String) -> MetaError {
-    CallError::new(MetaCode::Invalid, reason, message).into()
+    MetaError::new(MetaCode::Invalid, message).because(reason)
 }
 
 /// One generation of a volume's slots.

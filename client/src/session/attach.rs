@@ -274,7 +274,7 @@ fn unwanted_writer(
     let rpc::Attachment { program, host, .. } =
         record.attachments.iter().find(writes).filter(|_| excludes)?;
     let message = format!("program {program:?} on host {host:?} is writing to the volume");
-    Some(MetaError { code: MetaCode::Conflict, message })
+    Some(MetaError::new(MetaCode::Conflict, message))
 }
 
 /// Requests an attachment. If `given_up` fires, detaches repeatedly until the attach call returns, because
@@ -285,7 +285,7 @@ async fn attach(
     Open { given_up, intent, .. }: &Open,
 ) -> Result<rpc::AttachReply, MetaError> {
     let end = rpc::DetachRequest { request: asked.request.clone(), ..Default::default() };
-    let timed_out = |why: &str| MetaError { code: MetaCode::TimedOut, message: why.to_owned() };
+    let timed_out = |why: &str| MetaError::new(MetaCode::TimedOut, why);
     let mut attached = Box::pin(async {
         let mut waiting_since = None;
         // A further request could fence the holder.

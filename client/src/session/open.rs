@@ -43,7 +43,7 @@ impl LocalVolume {
             Environment::real(Rc::<SharedMeta>::clone(&meta), Some(endpoints.to_vec()), offload);
         let unusable = |error: std::io::Error| {
             let message = format!("cannot use the state file: {error}");
-            failed(MetaError { code: MetaCode::Internal, message })
+            failed(MetaError::new(MetaCode::Internal, message))
         };
         let file =
             options.resume_file.clone().map(ResumeFile::open).transpose().map_err(unusable)?;

@@ -43,7 +43,7 @@ pub(crate) enum Awaited {
 }
 
 pub(crate) fn attachment_ended() -> MetaError {
-    MetaError { code: MetaCode::NotFound, message: "the attachment has ended".to_owned() }
+    MetaError::new(MetaCode::NotFound, "the attachment has ended")
 }
 
 fn attachment(core: &SimMeta, session: SessionId) -> Result<rpc::Attachment, MetaError> {

@@ -176,7 +176,7 @@ impl Host for Machine {
                 }
                 self.ports.borrow_mut().calls.remove(&ask);
             }
-            Err(MetaError { code: MetaCode::TimedOut, message: "no reply".to_owned() })
+            Err(MetaError::new(MetaCode::TimedOut, "no reply"))
         })
     }
 

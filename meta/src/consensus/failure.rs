@@ -200,8 +200,8 @@ mod tests {
     fn clients_receive_the_reason_whatever_the_message() {
         let received = |rejected| MetaError::from(&Status::from(Failure::Rejected(rejected)));
         let full = received(Rejected::conflict("too full").because(Reason::NotEnoughSpace));
-        assert_eq!((full.code, full.reason()), (MetaCode::Conflict, Reason::NotEnoughSpace));
+        assert_eq!((full.code, full.reason), (MetaCode::Conflict, Reason::NotEnoughSpace));
         let other = received(Rejected::conflict("volume \"attached\" is a clone"));
-        assert_eq!(other.reason(), Reason::Other);
+        assert_eq!(other.reason, Reason::Other);
     }
 }

@@ -451,7 +451,7 @@ mod tests {
             request.metadata_mut().insert(crate::raft::network::TO_NODE, 1.into());
             request.metadata_mut().insert("tidewater-floors", "1=7".parse().expect("ASCII"));
             let refusal = leader.append(request).await.expect_err("the log is empty");
-            meta_client::MetaError::from(&refusal).reason()
+            meta_client::MetaError::from(&refusal).reason
         };
         assert_eq!(append().await, Reason::LostEntries);
         let mut role = node.node.consensus.raft.server_metrics();

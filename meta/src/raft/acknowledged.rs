@@ -28,7 +28,7 @@ const KEY_FLOORS: &[u8] = b"floors";
 /// A file whose presence keeps the node from starting.
 const MARKER: &str = "stale";
 
-/// The status with which a stale node answers. Released leaders match its message.
+/// The status with which a stale node answers.
 pub(super) fn refusal() -> Status {
     let status = Status::failed_precondition("this node has lost acknowledged entries");
     Reason::LostEntries.attach_to(status)

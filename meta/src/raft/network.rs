@@ -15,7 +15,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tidewater_proto::{
-    meta_client::CallError,
+    meta_client::MetaError,
     reason::Reason,
     rpc::{RaftBytes, SnapshotPart},
 };
@@ -144,7 +144,7 @@ impl Connection {
         let answer = tokio::time::timeout(limit, send(request)).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(action, limit)))?;
         let response = answer.map_err(|status| {
-            if CallError::from(&status).reason == Reason::LostEntries {
+            if MetaError::from(&status).reason == Reason::LostEntries {
                 self.local.peers.acknowledged.mark_stale(self.target);
             }
             unreachable(&status)

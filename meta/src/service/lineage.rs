@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_proto::{
-    ids::ServerId,
-    lineage::{DUPLICATE, REFUSAL, REVISION_LAG_MAX},
-    reason::Reason,
-};
+use tidewater_proto::{ids::ServerId, lineage::REVISION_LAG_MAX, reason::Reason};
 
 use crate::{
     consensus::{Consensus, Failure, Reply},
@@ -82,7 +78,7 @@ pub(super) async fn admit<'a>(
                 )),
                 Verdict::Duplicate => Some((
                     Reason::DuplicateDirectory,
-                    format!("{DUPLICATE} as {server} on host {registered:?}"),
+                    format!("another copy of it is running as {server} on host {registered:?}"),
                 )),
             };
             if let Some((reason, why)) = why {
@@ -90,7 +86,8 @@ pub(super) async fn admit<'a>(
                 let address = new.control;
                 let finding = format!("refused the directory on host {host:?} at {address}: {why}");
                 fleet.registrations().refuse(server, now, finding);
-                return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).because(reason).into());
+                let message = format!("stale or duplicate data directory: {why}");
+                return Err(Rejected::conflict(message).because(reason).into());
             }
         }
         if consensus.now() >= asked + WAIT {

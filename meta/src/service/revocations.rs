@@ -10,7 +10,7 @@ use tidewater_proto::{
     rpc::{self, revocations_server},
     tls::{
         self, Credentials,
-        pki::{Certificate, LOCKOUT_ADVICE, PUBLISHED_BYTES_MAX, Revocations, published_hash},
+        pki::{Certificate, PUBLISHED_BYTES_MAX, Revocations, published_hash},
     },
 };
 use tokio::{net::TcpStream, time::timeout};
@@ -137,7 +137,7 @@ async fn check_quorum(
     }
     Err(Rejected::conflict(format!(
         "the lists revoke the current certificate of {}, which would leave {remaining} of {} meta nodes and no \
-         quorum; {LOCKOUT_ADVICE}",
+         quorum; issue new certificates to these meta nodes, then publish again",
         revoked.join(", "),
         voters.len()
     )).because(Reason::QuorumLockout))

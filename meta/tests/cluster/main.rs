@@ -265,7 +265,7 @@ async fn a_loopback_address_is_refused_once_a_server_runs_on_another_host() {
 
     let refused = client.register_server(on(3, "198.51.100.3")).await.expect_err("another host");
     let refused = tidewater_proto::meta_client::MetaError::from(&refused);
-    assert_eq!(refused.reason(), tidewater_proto::reason::Reason::LocalAddress);
+    assert_eq!(refused.reason, tidewater_proto::reason::Reason::LocalAddress);
     assert!(refused.message.contains("s2 at 198.51.100.2"), "{refused}");
     let known = rpc::RegisterServerRequest { server: 1, ..on(1, "198.51.100.1") };
     client.register_server(known).await.expect("already registered");

@@ -40,11 +40,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-pub(crate) use self::error::DENIED;
-pub use self::error::{CallError, MetaCode, MetaError};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::Patience;
+pub use self::error::{MetaCode, MetaError};
 
 /// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
@@ -88,7 +84,7 @@ pub struct MetaClient {
 pub fn endpoint(address: &str) -> Result<Endpoint, MetaError> {
     let invalid = |why: String| {
         let message = format!("invalid meta node address {address:?} (expected HOST:PORT): {why}");
-        MetaError { code: MetaCode::Invalid, message }
+        MetaError::new(MetaCode::Invalid, message)
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(|error| invalid(error.to_string()))?;
@@ -150,7 +146,7 @@ impl MetaClient {
     ) -> Result<Self, MetaError> {
         if endpoints.is_empty() {
             let message = "at least one meta node address is required".to_owned();
-            return Err(MetaError { code: MetaCode::Invalid, message });
+            return Err(MetaError::new(MetaCode::Invalid, message));
         }
         let addresses: Vec<_> = endpoints
             .iter()
@@ -289,7 +285,7 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        Ok(self.run(timeouts, &[MetaCode::Exists], on_meta(call)).await?)
+        self.run(timeouts, &[MetaCode::Exists], on_meta(call)).await
     }
 
     /// Like [`call`](Self::call), for the other gRPC services of a meta node: `call` builds its own client.
@@ -298,19 +294,6 @@ impl MetaClient {
         timeouts: CallTimeouts,
         call: F,
     ) -> Result<R, MetaError>
-    where
-        F: FnMut(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        Ok(self.run(timeouts, &[MetaCode::Exists], call).await?)
-    }
-
-    /// Like [`call_service`](Self::call_service), for a caller that branches on the reason of a refusal.
-    pub async fn call_with_reason<R, F, Fut>(
-        &self,
-        timeouts: CallTimeouts,
-        call: F,
-    ) -> Result<R, CallError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -332,7 +315,7 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        Ok(self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await?)
+        self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
     }
 
     /// Like [`call_service`](Self::call_service), for an urgent request to the leader that may be duplicated. If it is
@@ -394,7 +377,7 @@ impl MetaClient {
         timeouts: CallTimeouts,
         own: &[MetaCode],
         mut call: F,
-    ) -> Result<R, CallError>
+    ) -> Result<R, MetaError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -452,7 +435,7 @@ struct Retries<'a> {
     /// What the leader was waiting for when it last gave up on an attempt.
     awaited: Option<String>,
     /// The error of the previous attempt.
-    previous: Option<CallError>,
+    previous: Option<MetaError>,
 }
 
 impl Retries<'_> {
@@ -464,13 +447,13 @@ impl Retries<'_> {
     }
 
     /// A retry that the call's deadline has cut short is no evidence against its node, and ends the call.
-    fn timed_out(&mut self, limit: Duration) -> Result<Status, CallError> {
+    fn timed_out(&mut self, limit: Duration) -> Result<Status, MetaError> {
         let is_cut_short = self.tries > 1 && limit < self.timeouts.per_try;
         let awaited = self.awaited.take().filter(|_| is_cut_short);
         let status = Status::deadline_exceeded(
             awaited.as_deref().unwrap_or("timed out waiting for the metadata cluster"),
         );
-        if is_cut_short { Err(CallError::from(&status)) } else { Ok(status) }
+        if is_cut_short { Err(MetaError::from(&status)) } else { Ok(status) }
     }
 
     fn time_left(&self) -> Duration {
@@ -478,7 +461,7 @@ impl Retries<'_> {
     }
 
     /// Returns the route, the channel and the timeout for the next attempt.
-    async fn begin_attempt(&mut self) -> Result<(Route, Channel, Duration), CallError> {
+    async fn begin_attempt(&mut self) -> Result<(Route, Channel, Duration), MetaError> {
         let client = self.client;
         loop {
             let route = client.nodes().route();
@@ -505,7 +488,7 @@ impl Retries<'_> {
         route: &Route,
         status: Status,
         stage: Stage,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), MetaError> {
         let client = self.client;
         client.refused(route, &status);
         let (Stage::Confirmation { is_silent } | Stage::Call { is_silent }) = stage;
@@ -515,7 +498,7 @@ impl Retries<'_> {
         let previous = self.previous.take().filter(|_| is_outdated);
         let is_rejected = HandshakeError::behind(&status).is_some();
         let mut error =
-            previous.filter(|_| !is_rejected).unwrap_or_else(|| CallError::from(&status));
+            previous.filter(|_| !is_rejected).unwrap_or_else(|| MetaError::from(&status));
         if self.unanswered && self.own.contains(&error.code) {
             error.code = MetaCode::Unknown;
         }
@@ -592,16 +575,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_with_reason_does_not_use_the_process_wide_table() {
+    async fn a_refused_call_returns_the_reason() {
         let meta = MetaClient::new(&["a:1".to_owned()]).expect("an address");
         let limit = Duration::from_secs(10);
-        let refusal = Reason::KeysChanged.attach_to(Status::failed_precondition("unrecorded"));
-        let call = meta.call_with_reason(CallTimeouts { per_try: limit, total: limit }, |_| {
+        let refusal = Reason::KeysChanged.attach_to(Status::failed_precondition("outdated"));
+        let call = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| {
             std::future::ready(Err::<Response<()>, _>(refusal.clone()))
         });
-        let CallError { code, reason, message } = call.await.expect_err("refused");
-        assert_eq!(reason, Reason::KeysChanged);
-        assert_eq!(MetaError { code, message }.reason(), Reason::Other);
+        assert_eq!(call.await.expect_err("refused").reason, Reason::KeysChanged);
     }
 
     /// Returns the error code of a call whose attempts receive `answers` in order.

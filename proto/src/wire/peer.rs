@@ -10,10 +10,6 @@ use crate::{
     rpc,
 };
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{Mend, MendMessage};
-
 /// A message between two replicas of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Envelope<P> {

@@ -7,7 +7,7 @@ use std::{
 
 use futures::StreamExt as _;
 use tidewater_proto::{
-    meta_client::{CallError, MetaError, News},
+    meta_client::{MetaError, News},
     rpc::{
         self,
         meta_server::{Meta, MetaServer},
@@ -231,8 +231,8 @@ meta! {
 }
 
 macro_rules! calls {
-    ($($name:ident: $call:ident($request:ident) -> $reply:ident $(or $error:ident)?;)*) => {
-        $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply $(, $error)?> {
+    ($($name:ident: $call:ident($request:ident) -> $reply:ident;)*) => {
+        $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
             Box::pin(async move {
                 let answered = Meta::$call(self, Request::new(request)).await;
                 answered.map(Response::into_inner).map_err(|status| (&status).into())
@@ -268,7 +268,7 @@ impl Control for Fake {
     }
 
     calls! {
-        register: register_server(RegisterServerRequest) -> RegisterServerReply or CallError;
+        register: register_server(RegisterServerRequest) -> RegisterServerReply;
         heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatReply;
         report_copies: report_copies(ReportCopiesRequest) -> Empty;
         report_active: report_active(ReportActiveRequest) -> Empty;

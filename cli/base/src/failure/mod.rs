@@ -7,8 +7,8 @@ mod server;
 
 use serde::Serialize;
 use tidewater_client::{
-    BlockError, CallError, Kind, MetaCode, MetaError, OpenError, Reason, SnapshotError,
-    agent::StartError, gateway::GatewayError,
+    BlockError, Kind, MetaCode, MetaError, OpenError, Reason, SnapshotError, agent::StartError,
+    gateway::GatewayError,
 };
 
 /// Error category, which determines the exit code and the `code` field in JSON.
@@ -100,12 +100,6 @@ impl From<anyhow::Error> for Failure {
 
 impl From<MetaError> for Failure {
     fn from(error: MetaError) -> Self {
-        CallError::from(error).into()
-    }
-}
-
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
         let code = match error.code {
             MetaCode::NotFound => Code::NotFound,
             MetaCode::Exists | MetaCode::Conflict => Code::Conflict,
@@ -202,7 +196,7 @@ impl From<GatewayError> for Failure {
     fn from(error: GatewayError) -> Self {
         match error {
             GatewayError::Open(OpenError::Meta { volume, source }) => {
-                let attached = source.reason() == Reason::Attached;
+                let attached = source.reason == Reason::Attached;
                 let mut failure = Self::from(source);
                 if attached {
                     failure = failure.hint(
@@ -233,7 +227,7 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Meta(error) => error.into(),
             SnapshotError::Open(error) => {
-                let attached = matches!(&error, OpenError::Meta { source, .. } if source.reason() == Reason::Attached);
+                let attached = matches!(&error, OpenError::Meta { source, .. } if source.reason == Reason::Attached);
                 let failure = Self::from(GatewayError::Open(error));
                 // These commands have no --take-over.
                 if attached {
@@ -282,7 +276,7 @@ mod tests {
         for (reason, command) in
             [(Reason::QuotaExceeded, "quota set"), (Reason::Other, "node list")]
         {
-            let error = CallError::new(MetaCode::NoRoom, reason, "limit reached".to_owned());
+            let error = MetaError::new(MetaCode::NoRoom, "limit reached").because(reason);
             assert!(Failure::from(error).hint.unwrap().contains(command), "{reason:?}");
         }
     }
@@ -301,11 +295,11 @@ mod tests {
             (MetaCode::Unsupported, 1),
             (MetaCode::Internal, 1),
         ] {
-            let failure = Failure::from(MetaError { code, message: "no".to_owned() });
+            let failure = Failure::from(MetaError::new(code, "no"));
             assert_eq!(failure.code.exit(), exit, "{code:?}");
             assert!(failure.hint.is_some_and(|hint| !hint.is_empty()), "{code:?}");
         }
-        let source = MetaError { code: MetaCode::Conflict, message: "attached".to_owned() };
+        let source = MetaError::new(MetaCode::Conflict, "in use").because(Reason::Attached);
         let refused = GatewayError::Open(OpenError::Meta { volume: "v".to_owned(), source });
         let hint = Failure::from(refused).hint.expect("a hint");
         assert!(hint.contains("--take-over") && hint.contains("attach list"), "{hint}");

@@ -42,7 +42,7 @@ impl From<ServerError> for Failure {
             ServerError::Register(error) if lineage::is_refusal(&error) => {
                 refused(error, (Code::Conflict, STALE_DIRECTORY))
             }
-            ServerError::Register(error) if error.reason() == Reason::LocalAddress => {
+            ServerError::Register(error) if error.reason == Reason::LocalAddress => {
                 Self::new(Code::Usage, format!("registration refused: {error}")).hint(LOCAL_ADDRESS)
             }
             ServerError::Register(error) => {

@@ -130,7 +130,7 @@ impl Publisher<'_> {
         }
         let cluster = self.cluster()?;
         let request = rpc::PublishRevocationsRequest { pem };
-        let sent = cluster.call_with_reason(request, |channel, request| async move {
+        let sent = cluster.call_service(request, |channel, request| async move {
             RevocationsClient::new(channel).publish_revocations(request).await
         });
         runtime()?.block_on(sent).map_err(|error| {

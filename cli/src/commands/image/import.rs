@@ -179,7 +179,7 @@ impl From<SnapshotError> for ImportError {
 fn explain(error: ImportError, name: &str, reserved_bytes: u64) -> Failure {
     let mut failure = match error {
         ImportError::Cluster(SnapshotError::Meta(error))
-            if reserved_bytes > 0 && error.reason() == Reason::NotEnoughSpace =>
+            if reserved_bytes > 0 && error.reason == Reason::NotEnoughSpace =>
         {
             Failure::from(error)
                 .hint("zeroes take no space; if the image has many, add --no-reserve")

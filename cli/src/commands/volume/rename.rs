@@ -37,7 +37,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         attach::await_release(cluster, &name, |_| true).await;
     }
     match cluster.rename_volume(rpc::RenameVolumeRequest { name, to, volume_id, force }).await {
-        Err(error) if error.reason() == Reason::HarmfulRename => Err(Failure::from(error).hint(
+        Err(error) if error.reason == Reason::HarmfulRename => Err(Failure::from(error).hint(
             "first stop any holder, and cover the new name, as with `tidewater policy add`; --force renames the volume regardless",
         )),
         renamed => super::show(context, &renamed?),

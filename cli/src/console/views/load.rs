@@ -85,7 +85,7 @@ pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Resul
             range_ms,
             step_ms: parameters.step_ms,
         };
-        let query = cluster.call_with_reason(request, |channel, request| async move {
+        let query = cluster.call_service(request, |channel, request| async move {
             TelemetryClient::new(channel)
                 .max_decoding_message_size(RESPONSE_BYTES_MAX)
                 .query_metrics(request)

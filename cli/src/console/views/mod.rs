@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidewater_client::{CallError, MetaCode, MetaError};
+use tidewater_client::{MetaCode, MetaError};
 use tidewater_proto::rpc;
 
 use super::{actions::ACTIONS, api::FAST};
@@ -57,12 +57,6 @@ impl From<Failure> for Error {
 
 impl From<MetaError> for Error {
     fn from(error: MetaError) -> Self {
-        CallError::from(error).into()
-    }
-}
-
-impl From<CallError> for Error {
-    fn from(error: CallError) -> Self {
         if error.code == MetaCode::Unsupported {
             Self::Unsupported(error.into())
         } else {

@@ -5,33 +5,18 @@ use std::{error::Error as _, fmt};
 use tonic::{Code, Status};
 
 use crate::{
-    compat::reasons,
     reason::Reason,
     tls::{self, grpc::HandshakeError},
 };
 
-/// Prefix of the message of a call that the caller's certificate does not allow.
-pub(crate) const DENIED: &str = "permission denied: ";
-
-/// A failed call to the metadata cluster, with its reason. It converts to and from [`MetaError`].
+/// A call that the metadata cluster refused, or that did not reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct CallError {
+pub struct MetaError {
     /// The error category.
     pub code: MetaCode,
     /// Why the request was refused. Branch on this and on the code, never on the message.
     pub reason: Reason,
-    /// Human-readable description.
-    pub message: String,
-}
-
-/// A call that the metadata cluster refused, or that did not reach it.
-///
-/// Unlike [`CallError`], it has no field for the reason, because released programs build it with struct literals.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MetaError {
-    /// The error category.
-    pub code: MetaCode,
     /// Human-readable description.
     pub message: String,
 }
@@ -62,24 +47,45 @@ pub enum MetaCode {
     Internal,
 }
 
-impl MetaCode {
-    fn is_transient(self) -> bool {
-        matches!(self, Self::Unreachable | Self::TimedOut)
+impl MetaError {
+    /// Creates an error that has no more specific reason than its code.
+    pub fn new(code: MetaCode, message: impl Into<String>) -> Self {
+        Self { code, reason: Reason::Other, message: message.into() }
     }
 
-    /// Writes an error's message, and whether the request may have taken effect.
-    fn describe(self, message: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable => write!(f, "metadata cluster unreachable: {message}"),
-            Self::TimedOut => write!(f, "{message}; the request may still take effect"),
-            Self::NotFound
-            | Self::Exists
-            | Self::Conflict
-            | Self::Invalid
-            | Self::NoRoom
-            | Self::Unsupported
-            | Self::Internal => f.write_str(message),
-            Self::Unknown => write!(
+    /// Sets the reason.
+    #[must_use]
+    pub fn because(self, reason: Reason) -> Self {
+        Self { reason, ..self }
+    }
+
+    /// Returns whether a retry may succeed without intervention.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.code, MetaCode::Unreachable | MetaCode::TimedOut)
+    }
+
+    /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
+    /// The [`code`](Self::code) is then [`Internal`](MetaCode::Internal), and the call had no effect.
+    pub fn is_denied(&self) -> bool {
+        self.reason == Reason::Denied
+    }
+}
+
+/// Writes the message, and whether the request may have taken effect.
+impl fmt::Display for MetaError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = &self.message;
+        match self.code {
+            MetaCode::Unreachable => write!(f, "metadata cluster unreachable: {message}"),
+            MetaCode::TimedOut => write!(f, "{message}; the request may still take effect"),
+            MetaCode::NotFound
+            | MetaCode::Exists
+            | MetaCode::Conflict
+            | MetaCode::Invalid
+            | MetaCode::NoRoom
+            | MetaCode::Unsupported
+            | MetaCode::Internal => f.write_str(message),
+            MetaCode::Unknown => write!(
                 f,
                 "{message}; an earlier, unanswered attempt of this request may have succeeded"
             ),
@@ -87,81 +93,15 @@ impl MetaCode {
     }
 }
 
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.code.describe(&self.message, f)
-    }
-}
-
-impl std::error::Error for CallError {}
-
-impl CallError {
-    /// Creates an error that no meta node has sent, such as a client's own refusal.
-    pub fn new(code: MetaCode, reason: Reason, message: String) -> Self {
-        Self { code, reason, message }
-    }
-
-    /// Returns whether a retry may succeed without intervention.
-    pub fn is_transient(&self) -> bool {
-        self.code.is_transient()
-    }
-}
-
-impl fmt::Display for MetaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.code.describe(&self.message, f)
-    }
-}
-
 impl std::error::Error for MetaError {}
-
-impl MetaError {
-    /// Returns whether a retry may succeed without intervention.
-    pub fn is_transient(&self) -> bool {
-        self.code.is_transient()
-    }
-
-    /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
-    /// The [`code`](Self::code) is then [`Internal`](MetaCode::Internal), and the call had no effect.
-    pub fn is_denied(&self) -> bool {
-        self.reason() == Reason::Denied
-    }
-
-    /// Returns why the request was refused. Branch on this and on the [`code`](Self::code), never on the message.
-    ///
-    /// The process looks the reason up by the message, and remembers at least the last 16,384 distinct messages of
-    /// each reason. To change the message, or to keep the error for longer, convert it into a [`CallError`] first.
-    pub fn reason(&self) -> Reason {
-        reasons::of(self)
-    }
-}
 
 impl From<tls::LoadError> for MetaError {
     fn from(error: tls::LoadError) -> Self {
-        Self { code: MetaCode::Invalid, message: error.to_string() }
-    }
-}
-
-impl From<CallError> for MetaError {
-    fn from(error: CallError) -> Self {
-        reasons::record(&error);
-        Self { code: error.code, message: error.message }
-    }
-}
-
-impl From<MetaError> for CallError {
-    fn from(error: MetaError) -> Self {
-        Self { code: error.code, reason: error.reason(), message: error.message }
+        Self::new(MetaCode::Invalid, error.to_string())
     }
 }
 
 impl From<&Status> for MetaError {
-    fn from(status: &Status) -> Self {
-        CallError::from(status).into()
-    }
-}
-
-impl From<&Status> for CallError {
     fn from(status: &Status) -> Self {
         let code = match status.code() {
             _ if is_transport_failure(status) => MetaCode::Unreachable,
@@ -182,17 +122,19 @@ impl From<&Status> for CallError {
             | Code::DataLoss => MetaCode::Internal,
         };
         let text = status.message();
-        let reason = Reason::sent_with(status).unwrap_or_else(|| reasons::from_text(code, text));
+        let reason = Reason::sent_with(status);
         let is_denial = code == MetaCode::Internal
             && matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
         match HandshakeError::behind(status) {
-            Some(error) => Self::new(code, reason, error.to_string()),
+            Some(error) => Self::new(code, error.to_string()).because(reason),
             // Under TLS, a meta node denies a method of a later release before it looks for the handler.
             None if is_denial && reason == Reason::UnknownMethod => {
-                Self::new(MetaCode::Unsupported, reason, text.to_owned())
+                Self::new(MetaCode::Unsupported, text).because(reason)
             }
-            None if is_denial => Self::new(code, Reason::Denied, format!("{DENIED}{text}")),
-            None => Self::new(code, reason, text.to_owned()),
+            None if is_denial => {
+                Self::new(code, format!("permission denied: {text}")).because(Reason::Denied)
+            }
+            None => Self::new(code, text).because(reason),
         }
     }
 }
@@ -200,7 +142,7 @@ impl From<&Status> for CallError {
 /// Returns whether tonic produced `status` for a broken connection or stream. Its code then says nothing about the
 /// request: HTTP/2's `ENHANCE_YOUR_CALM`, for example, becomes `ResourceExhausted`.
 ///
-/// A status sent by a meta node of any release has no source error. Neither have tonic's statuses for a truncated
+/// A status sent by a meta node has no source error. Neither have tonic's statuses for a truncated
 /// stream or for a failure on the server's side of the connection, so those are recognised by their text.
 pub(super) fn is_transport_failure(status: &Status) -> bool {
     const PREFIXES: [&str; 3] =

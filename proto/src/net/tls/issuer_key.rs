@@ -19,7 +19,7 @@ pub fn client(
 ) -> Result<CertificatesClient<Channel>, MetaError> {
     if credentials.mode() == Mode::Allow {
         let message = "the TLS mode `allow` would send the issuing key in plaintext".to_owned();
-        return Err(MetaError { code: MetaCode::Conflict, message });
+        return Err(MetaError::new(MetaCode::Conflict, message));
     }
     let endpoint = endpoint(address)?.timeout(TIMEOUT);
     Ok(CertificatesClient::new(grpc::channel(&endpoint, Some(credentials))))

@@ -42,7 +42,7 @@ pub mod pki {
     pub use super::{
         certificate::{Certificate, serial_number},
         lineage::{BACKDATE_SECONDS, ISSUER_NAME, Line, Terms, hex},
-        revocations::{LOCKOUT_ADVICE, List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
+        revocations::{List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
         verifier::Verifier,
     };
 }

@@ -17,8 +17,6 @@ use super::{
 
 /// The size of all lists that a cluster stores, in PEM.
 pub const PUBLISHED_BYTES_MAX: usize = 512 << 10;
-/// Ends the message that refuses a publication for the sake of the quorum.
-pub const LOCKOUT_ADVICE: &str = "issue new certificates to these meta nodes, then publish again";
 
 /// One revocation list.
 #[derive(Debug)]
