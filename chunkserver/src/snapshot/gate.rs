@@ -16,9 +16,9 @@ use super::{
     cut::CutState,
     inherit::{BlockInheritance, inherited_blocks, inherits_any},
     is_zero,
-    legacy::ChunkInheritance,
     table::{Source, Table},
     table_store::{Edit, TableStore},
+    whole_chunks::ChunkInheritance,
 };
 
 /// Chunks of one segment that are copied at a time.
@@ -48,12 +48,12 @@ pub(super) fn is_busy(
     chunk: u32,
     store: &TableStore,
     copies: &ChunkCopies,
-    legacy: &ChunkInheritance,
+    whole_chunks: &ChunkInheritance,
 ) -> bool {
     copies.contains(chunk)
         || store.is_saving(Edit::Copy(chunk))
         || store.is_saving(Edit::Chunk(chunk))
-        || legacy.is_busy(chunk)
+        || whole_chunks.is_busy(chunk)
 }
 
 /// The parts that are borrowed to judge one change. The table must be loaded.
@@ -63,7 +63,7 @@ pub(super) struct Gate<'a> {
     pub(super) copies: &'a mut ChunkCopies,
     pub(super) blocks: &'a mut Blocks,
     pub(super) inheritance: &'a mut BlockInheritance,
-    pub(super) legacy: &'a mut ChunkInheritance,
+    pub(super) whole_chunks: &'a mut ChunkInheritance,
 }
 
 impl Gate<'_> {
@@ -126,7 +126,7 @@ impl Gate<'_> {
         match self.preserve_shared(extent, true, context) {
             // A substitute bypasses the shard's admission control.
             Verdict::Pass if !context.has_room => Verdict::Wait,
-            Verdict::Pass => self.legacy.replace(extent, data, &mut self.area.store, context),
+            Verdict::Pass => self.whole_chunks.replace(extent, data, &mut self.area.store, context),
             other => other,
         }
     }
@@ -168,7 +168,7 @@ impl Gate<'_> {
                 return refuse(Refusal::Busy);
             }
             let may_write = self.may_start(context) && self.is_below_copy_limit();
-            self.legacy.copy_up(chunk, data, may_write, &mut self.area.store, context);
+            self.whole_chunks.copy_up(chunk, data, may_write, &mut self.area.store, context);
         } else if self.may_start(context) {
             self.inheritance.copy_up(chunk, due, is_range.then_some((extent, data)), context);
         }
@@ -286,7 +286,7 @@ impl Gate<'_> {
     fn is_copied(&self, chunk: u32) -> bool {
         let source = self.table().newest().map(|newest| self.table().source(newest, chunk));
         self.copies.contains(chunk)
-            || self.legacy.is_writing(chunk)
+            || self.whole_chunks.is_writing(chunk)
             || matches!(source, Some(Source::Chunk(at)) if at != chunk)
     }
 
@@ -299,7 +299,7 @@ impl Gate<'_> {
     }
 
     fn is_busy(&self, chunk: u32) -> bool {
-        is_busy(chunk, &self.area.store, self.copies, self.legacy)
+        is_busy(chunk, &self.area.store, self.copies, self.whole_chunks)
     }
 
     fn may_start(&self, context: &Context<'_>) -> bool {
@@ -307,6 +307,6 @@ impl Gate<'_> {
     }
 
     fn is_below_copy_limit(&self) -> bool {
-        self.copies.len() + self.legacy.writes() < COPIES_MAX
+        self.copies.len() + self.whole_chunks.writes() < COPIES_MAX
     }
 }

@@ -15,7 +15,7 @@
 //! | `copies` | preserves whole chunks |
 //! | `blocks` | preserves and frees single blocks |
 //! | `inherit` | installs a clone's inherited map, and copies up blocks |
-//! | `legacy` | ends the inheritance of whole chunks, in a clone's segment that has no inherited map |
+//! | `whole_chunks` | ends the inheritance of whole chunks, in a clone's segment that has no inherited map |
 //! | `report` | reports cuts and tables to the metadata cluster |
 //! | `table_store` | loads and saves the version table |
 //! | `allocator` | allocates and frees the snapshot area |
@@ -31,7 +31,6 @@ mod failures;
 mod gate;
 mod index;
 mod inherit;
-mod legacy;
 mod report;
 mod segment;
 mod table;
@@ -39,6 +38,7 @@ mod table_store;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
+mod whole_chunks;
 
 use tidewater_proto::{
     entry::Payload,

@@ -19,10 +19,10 @@ use super::{
     cut::CutState,
     gate::{Gate, refuse},
     inherit::BlockInheritance,
-    legacy::ChunkInheritance,
     report::{Reporter, differs},
     table_store::{Edit, Loading, SaveError, TableStore},
     view::View,
+    whole_chunks::ChunkInheritance,
 };
 use crate::replica::Time;
 
@@ -40,7 +40,7 @@ pub(crate) struct SegmentSnapshots {
     copies: ChunkCopies,
     blocks: Blocks,
     inheritance: BlockInheritance,
-    legacy: ChunkInheritance,
+    whole_chunks: ChunkInheritance,
     reporter: Reporter,
 }
 
@@ -77,7 +77,7 @@ impl SegmentSnapshots {
         if self.area.store.loading() != Loading::Done {
             return;
         }
-        self.legacy.advance(&self.area, context);
+        self.whole_chunks.advance(&self.area, context);
         self.follow_record(context);
         self.cut.prepare(&mut self.area.store, context);
         if self.needs_pruning && self.area.store.is_synced() {
@@ -85,13 +85,13 @@ impl SegmentSnapshots {
             self.area.store.prune();
             self.area.allocator.collect_versions(self.area.store.table(), context.stored);
         }
-        let is_quiet = self.copies.is_idle() && self.legacy.is_idle();
+        let is_quiet = self.copies.is_idle() && self.whole_chunks.is_idle();
         self.inheritance.advance(&self.area.store, is_quiet, context);
         if !self.area.failures.is_paused() {
             self.copies.advance(now, &mut self.area, context);
             self.blocks.advance(now, &mut self.area, context);
             // The round and the sweep come last, so that they include the edits and the garbage of this call.
-            if self.area.store.is_round_due() && !self.legacy.take_round_claim() {
+            if self.area.store.is_round_due() && !self.whole_chunks.take_round_claim() {
                 self.area.store.start_round(context);
             }
             self.area.allocator.start_sweep(self.area.store.table(), context);
@@ -102,7 +102,7 @@ impl SegmentSnapshots {
     fn follow_record(&mut self, context: &Context<'_>) {
         let store = &mut self.area.store;
         // A marker must follow every entry of a clear.
-        if store.is_current() || store.has_round() || self.legacy.has_clear() {
+        if store.is_current() || store.has_round() || self.whole_chunks.has_clear() {
             return;
         }
         self.needs_pruning |= store.follow(&self.set);
@@ -178,7 +178,7 @@ impl SegmentSnapshots {
         chunk: u32,
         stored: &dyn Stored,
     ) -> Option<(u32, BlockSet)> {
-        if self.area.store.loading() != Loading::Done || self.legacy.has_clear() {
+        if self.area.store.loading() != Loading::Done || self.whole_chunks.has_clear() {
             return None;
         }
         self.view().stored_blocks(snapshot, chunk, stored)
@@ -197,7 +197,7 @@ impl SegmentSnapshots {
             copies: &mut self.copies,
             blocks: &mut self.blocks,
             inheritance: &mut self.inheritance,
-            legacy: &mut self.legacy,
+            whole_chunks: &mut self.whole_chunks,
         }
     }
 
@@ -206,7 +206,7 @@ impl SegmentSnapshots {
             store: &self.area.store,
             copies: &self.copies,
             blocks: &mut self.blocks,
-            legacy: &self.legacy,
+            whole_chunks: &self.whole_chunks,
         }
     }
 
@@ -219,7 +219,7 @@ impl SegmentSnapshots {
                 context.work += step.blocks();
                 area.store.loaded(now, &reply, &mut area.failures);
                 if area.store.loading() == Loading::Done {
-                    self.legacy.resume(&mut area.store, context.stored);
+                    self.whole_chunks.resume(&mut area.store, context.stored);
                 }
             }
             Step::Save | Step::Record | Step::Flush => {
@@ -245,20 +245,20 @@ impl SegmentSnapshots {
                 self.inheritance.filled(now, chunk, reply, &mut area.failures);
             }
             Step::CopyUp { chunk } => {
-                self.legacy.written(chunk, is_done, &mut area.store);
+                self.whole_chunks.written(chunk, is_done, &mut area.store);
                 if !is_done {
                     area.failures.fail_chunk(now, chunk, reply);
                 }
             }
             // The client gets this reply too, and handles a refusal itself.
-            Step::Overwrite { chunk } => self.legacy.written(chunk, is_done, &mut area.store),
+            Step::Overwrite { chunk } => self.whole_chunks.written(chunk, is_done, &mut area.store),
             Step::Clear => {
                 if is_done {
-                    self.legacy.cleared(&mut area.store);
+                    self.whole_chunks.cleared(&mut area.store);
                 }
                 self.table_written(now, Step::Save, reply, context);
             }
-            Step::Zero => self.legacy.zeroed(now, &reply, area),
+            Step::Zero => self.whole_chunks.zeroed(now, &reply, area),
         }
     }
 
@@ -285,7 +285,7 @@ impl SegmentSnapshots {
 
     /// Whether a request on `extent` must wait for a clear.
     pub(crate) fn is_clearing(&self, extent: Extent) -> bool {
-        self.legacy.is_clearing(extent)
+        self.whole_chunks.is_clearing(extent)
     }
 
     pub(crate) fn index_state(&self) -> IndexState {
@@ -342,7 +342,7 @@ impl SegmentSnapshots {
             && !self.needs_pruning
             && self.blocks.is_pruned()
             && self.copies.is_idle()
-            && self.legacy.is_idle()
+            && self.whole_chunks.is_idle()
     }
 }
 
@@ -357,6 +357,6 @@ impl SegmentSnapshots {
     }
 
     pub(super) fn is_changing_inheritance(&self) -> bool {
-        !self.inheritance.is_idle() || !self.legacy.is_idle()
+        !self.inheritance.is_idle() || !self.whole_chunks.is_idle()
     }
 }

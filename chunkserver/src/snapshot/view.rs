@@ -20,9 +20,9 @@ use super::{
     gate::{is_busy, refuse},
     index::{INDEX_CHUNKS, PACK_CHUNKS, Place},
     inherit::{inherited_blocks, inherits_any},
-    legacy::ChunkInheritance,
     table::{Source, TABLE_CHUNK},
     table_store::TableStore,
+    whole_chunks::ChunkInheritance,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -82,7 +82,7 @@ pub(super) struct View<'a> {
     pub(super) copies: &'a ChunkCopies,
     /// Mutable only so that a request can ask for the index to be loaded.
     pub(super) blocks: &'a mut Blocks,
-    pub(super) legacy: &'a ChunkInheritance,
+    pub(super) whole_chunks: &'a ChunkInheritance,
 }
 
 impl View<'_> {
@@ -312,7 +312,8 @@ impl View<'_> {
         let oldest = self.store.table().snapshots().keys().next().copied().unwrap_or(UNPLACED);
         // A damaged index leaves only the exclusive blocks unknown.
         let is_loading = self.blocks.can_resolve(oldest, self.store.table()) == Ok(false);
-        (is_loading || !self.store.is_synced() || self.legacy.has_clear()).then_some(Verdict::Wait)
+        (is_loading || !self.store.is_synced() || self.whole_chunks.has_clear())
+            .then_some(Verdict::Wait)
     }
 
     /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
@@ -361,7 +362,7 @@ impl View<'_> {
         if since == Some(INHERITED) && !context.may_use_blocks {
             return Some(refuse(Refusal::Invalid));
         }
-        if self.legacy.is_clearing(extent) {
+        if self.whole_chunks.is_clearing(extent) {
             return Some(Verdict::Wait);
         }
         let since = since.filter(|&id| id != PARENT && id != INHERITED);
@@ -420,7 +421,7 @@ impl View<'_> {
         // The version table learns of a chunk's new contents only after they are written.
         let is_changing = self.store.table().origin().is_clone()
             && !map.is_installed()
-            && is_busy(chunk, self.store, self.copies, self.legacy);
+            && is_busy(chunk, self.store, self.copies, self.whole_chunks);
         match since {
             None => all_if(places(snapshot).any(|place| matches!(place, Place::Stored(_)))),
             Some(PARENT | INHERITED) if is_changing => BlockSet::NONE,

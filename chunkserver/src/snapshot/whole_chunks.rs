@@ -1,5 +1,5 @@
-//! Copies up, overwrites and clears whole chunks that a clone inherits, in a segment that has no inherited map. Such
-//! a segment is below feature level 4, or only clients of earlier releases have written to it.
+//! Copies up, overwrites and clears whole chunks that a clone inherits, in a segment that has no inherited map. A
+//! segment gets that map only when a request needs part of a chunk, so stored and new clones alike may lack it.
 //!
 //! An overwrite or a clear takes effect in a single log entry, which carries the client's operation id. Any prefix of the
 //! log therefore has the old contents and accepts a retry, or has the new contents and deduplicates it.
