@@ -3,11 +3,6 @@
 use prost_build::{Config, Method, Service, ServiceGenerator};
 use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::VisitMut};
 
-/// Released services that have gained methods. Their server traits get default methods, which return
-/// `UNIMPLEMENTED`, so that implementations written for a release still compile. A service with a streaming reply
-/// cannot be listed, because default methods change the type of the stream.
-const EXTENDED: [&str; 4] = ["Attachments", "Backups", "Jobs", "Predictions"];
-
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 
 /// Types that are also stored as JSON, and their attributes.
@@ -28,9 +23,7 @@ struct Services;
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
-        let is_extended = EXTENDED.contains(&service.name.as_str());
-        let builder = tonic_prost_build::configure().generate_default_stubs(is_extended);
-        let mut generator = builder.service_generator();
+        let mut generator = tonic_prost_build::configure().service_generator();
         let mut generated = String::new();
         generator.generate(service.clone(), &mut generated);
         generator.finalize(&mut generated);

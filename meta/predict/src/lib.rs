@@ -4,17 +4,15 @@
 //! | --- | --- |
 //! | [`forecast`] | the models, the backtest gate and retraining |
 //! | [`affinity`] | the Data Affinity Score |
-//! | `balancer` | plans handovers and copies of segments; internal to the workspace |
+//! | [`balancer`] | plans handovers and copies of segments |
 //! | [`planner`] | demands and explanations |
 //! | [`replay`] | evaluates the forecasters and the planner on a recorded trace |
-//! | `compat` | the whole-volume planner that earlier releases exported |
 //!
 //! These modules are deterministic and independent of the replicated state.
 
 pub mod affinity;
 #[doc(hidden)]
 pub mod balancer;
-mod compat;
 pub mod forecast;
 pub mod planner;
 pub mod replay;

@@ -710,7 +710,7 @@ findings! {
 
 #[cfg(test)]
 mod tests {
-    use tidewater_proto::{health, ids::VolumeId};
+    use tidewater_proto::ids::VolumeId;
 
     use super::*;
 
@@ -724,21 +724,30 @@ mod tests {
     }
 
     #[test]
-    fn released_codes_keep_their_severity_and_their_effect_on_volumes_and_clones() {
+    fn a_clone_inherits_only_the_findings_about_its_parents_data() {
         let parent = VolumeId(1);
         let clone = VolumeId(2);
-        for code in health::CODES {
-            let finding = Finding::from_code(code.name).expect(code.name);
-            assert_eq!(finding.severity(), code.severity, "{finding:?}");
-            assert_eq!(finding.subject().names_volume(), code.names_volume, "{finding:?}");
-
-            let mut released = health::Findings::default();
-            released.add(code.name, &[parent], Default::default);
-            released.inherit(clone, parent);
-            let mut current = crate::diagnosis::Findings::default();
-            current.add(finding, &[parent], Default::default);
-            current.inherit(clone, parent);
-            assert_eq!(current.severity_of(clone), released.severity_of(clone), "{finding:?}");
+        let mut inherited = Vec::new();
+        for &finding in Finding::ALL {
+            let mut findings = crate::diagnosis::Findings::default();
+            findings.add(finding, &[parent], Default::default);
+            findings.inherit(clone, parent);
+            if findings.severity_of(clone) == finding.severity() {
+                inherited.push(finding.code());
+            }
         }
+        let expected = [
+            "BASE_DEGRADED",
+            "BASE_UNREADABLE",
+            "DATA_UNREADABLE",
+            "ERASURE_UNDERPROTECTED",
+            "FAILURE_DOMAIN_SHARED",
+            "REPLICAS_SHARE_HOST",
+            "SEGMENT_DEGRADED",
+            "SEGMENT_INACTIVE",
+            "SNAPSHOT_INCOMPLETE",
+            "VOLUME_NEEDS_BOTH_HOSTS",
+        ];
+        assert_eq!(inherited, expected);
     }
 }

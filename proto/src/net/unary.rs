@@ -156,7 +156,8 @@ mod tests {
 
     use super::*;
     use crate::rpc::{
-        Empty, ExpectBackupsRequest, RecordBackupRequest,
+        Empty, ExpectBackupsRequest, ForgetRepositoryRequest, ListStandbyProblemsReply,
+        RecordBackupRequest, ScheduleReport,
         backups_client::BackupsClient,
         backups_server::{Backups, BackupsServer},
     };
@@ -177,6 +178,21 @@ mod tests {
                 reply.metadata_mut().insert("caller", caller.clone());
             }
             Ok(reply)
+        }
+
+        async fn report_schedule(&self, _: Request<ScheduleReport>) -> Reply<Empty> {
+            unreachable!("no test reports a schedule")
+        }
+
+        async fn list_standby_problems(
+            &self,
+            _: Request<Empty>,
+        ) -> Reply<ListStandbyProblemsReply> {
+            unreachable!("no test lists standbys")
+        }
+
+        async fn forget_repository(&self, _: Request<ForgetRepositoryRequest>) -> Reply<Empty> {
+            unreachable!("no test forgets a repository")
         }
     }
 

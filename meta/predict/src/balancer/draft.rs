@@ -240,24 +240,8 @@ impl<'a> Draft<'a> {
     /// The server's distance from the volume's reader, from 0 to 1.
     pub(super) fn distance(&self, volume: usize, server: usize) -> f32 {
         let known = self.cluster().volumes[volume].distances.get(server);
-        let micros = known.map_or_else(|| self.estimated_micros(volume, server), |&d| d as f32);
+        let micros = known.map_or(0.0, |&micros| micros as f32);
         micros / (micros + DISTANCE_MICROS)
-    }
-
-    /// The distance according to `round_trips`. An unmeasured server takes the time of the measured server nearest to it.
-    fn estimated_micros(&self, volume: usize, index: usize) -> f32 {
-        let servers = &self.cluster().servers;
-        let times = &self.cluster().volumes[volume].round_trips;
-        let closeness = |other: usize| {
-            let peer = &servers[other];
-            let server = &servers[index];
-            let levels = (0..3).take_while(|&level| peer.domains[level] == server.domains[level]);
-            (other == index, peer.host == server.host, levels.count())
-        };
-        times.iter().max_by_key(|(other, _)| closeness(*other)).map_or(0.0, |&(other, seconds)| {
-            let apart = (3 - closeness(other).2).pow(2) as f32 / 4.0;
-            (seconds.max(0.0) * 1e6) as f32 + DISTANCE_MICROS * apart
-        })
     }
 
     /// The steps needed to copy `bytes` and then to wait `extra_seconds`.

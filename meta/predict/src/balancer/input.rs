@@ -153,9 +153,6 @@ pub struct Volume {
     pub objective: Option<Objective>,
     /// The round-trip time in microseconds from the volume's reader to each server. Empty unless it has exactly one.
     pub distances: Arc<[u32]>,
-    /// Round-trip times in seconds by server index, as released programs give them. Used only without `distances`.
-    #[doc(hidden)]
-    pub round_trips: Vec<(usize, f64)>,
     /// Which moves are allowed.
     pub freedom: Freedom,
 }

@@ -6,8 +6,6 @@ mod explain;
 
 use tidewater_proto::numeric::Backoff;
 
-#[doc(hidden)]
-pub use crate::compat::{Cluster, Outcome, Plan, Policy, Proposal, Server, Share, Volume, plan};
 pub use demand::{Demand, Objective};
 pub use explain::{Destination, Explanation, Hold, Reason, Verdict};
 

@@ -236,17 +236,13 @@ fn the_volume_with_the_higher_score_gets_a_scarce_budget() {
 
 #[test]
 fn the_new_primary_is_the_member_nearest_to_the_program() {
-    for (near, is_released) in [(1, false), (2, false), (1, true), (2, true)] {
+    for near in [1, 2] {
         let mut cluster = colliding(0.0, 0.0, 0);
         let layout = [(&[0, 1, 2][..], 0.5), (&[0][..], 0.5)];
         cluster.volumes = vec![volume(daily(0, 20..30, 90.0, 0.0), &layout)];
         cluster.volumes[0].distances = (0..cluster.servers.len())
             .map(|server| if server == near { 100 } else { 5_000 })
             .collect();
-        if is_released {
-            cluster.volumes[0].distances = [].into();
-            cluster.volumes[0].round_trips = vec![(near, 0.000_1), (3 - near, 0.005)];
-        }
         let plan = round(&mut cluster);
         assert_eq!(plan.proposals[0].targets, [near]);
         assert_eq!(plan.proposals[0].explanation.destinations[1].verdict, Verdict::Farther);
