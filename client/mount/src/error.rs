@@ -165,6 +165,14 @@ pub enum Error {
         /// The system's error.
         source: io::Error,
     },
+    /// A program could not be started.
+    #[error("cannot run {program}")]
+    Run {
+        /// The program.
+        program: String,
+        /// The system's error.
+        source: io::Error,
+    },
     /// Another system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -185,6 +193,11 @@ impl Error {
     /// An [`Error::Helper`] with a remedy.
     pub(crate) fn with_hint(reason: impl Into<String>, hint: &str) -> Self {
         Self::Helper(reason.into() + HINT + hint)
+    }
+
+    /// Returns a function that turns the failure to start `program` into an [`Error::Run`].
+    pub(crate) fn running(program: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Run { program: program.into(), source }
     }
 
     /// The error for a helper process to print. Its caller turns that output into an [`Error::Helper`].
@@ -278,7 +291,12 @@ impl Error {
             Self::Config(_) => "correct that setting",
             Self::Unkillable => "find the blocked process on this host before restarting the agent",
             Self::Step { step, source } => system_hint(step, source),
-            Self::Unmount { error, .. } | Self::Io(error) => system_hint("", error),
+            Self::Run { source, .. } if source.raw_os_error() == Some(libc::ENOENT) => {
+                "install that program, or add it to PATH"
+            }
+            Self::Run { source: error, .. } | Self::Unmount { error, .. } | Self::Io(error) => {
+                system_hint("", error)
+            }
         }
     }
 
@@ -302,7 +320,6 @@ fn system_hint(name: &str, error: &io::Error) -> &'static str {
             "load the nbd module; a container needs privileges and the host's /dev and network"
         }
         (step::READ_RESULT, libc::ENOENT) => "the mount has just ended; check `findmnt`",
-        (_, libc::ENOENT) if name.starts_with("run ") => "install that program, or add it to PATH",
         (_, libc::ENOENT | libc::ENOTDIR | libc::EEXIST | libc::ELOOP | libc::ENAMETOOLONG) => {
             "check the path and its parent directories"
         }
@@ -336,8 +353,7 @@ mod tests {
 
     #[test]
     fn message_with_causes_names_every_step() {
-        let step =
-            Err::<(), _>(io::Error::other("not found")).context("run mkfs.ext4").unwrap_err();
+        let step = Error::running("mkfs.ext4")(io::Error::other("not found"));
         let error = Error::Format { directory: "/data".into(), source: step.into() };
         assert_eq!(
             error.with_causes(),
@@ -352,13 +368,14 @@ mod tests {
     #[test]
     fn the_remedy_follows_the_step_and_its_cause() {
         let refused = Error::Tool { name: "mount".to_owned(), stderr: "bad option".to_owned() };
+        let missing = Error::running("mount")(io::Error::from_raw_os_error(libc::ENOENT));
         for (error, remedy) in [
             (failed(step::LOOP_DEVICE, libc::ENOENT), "loop modules"),
             (failed(step::LOOP_DEVICE, libc::EMFILE), "open files"),
             (failed(step::NBD_DEVICE, libc::EPERM), "nbd module"),
             (failed("create /m", libc::ENOENT), "check the path"),
             (failed("record the mount in /run", libc::ENOSPC), "free space"),
-            (Error::Mount(failed("run mount", libc::ENOENT).into()), "install"),
+            (Error::Mount(missing.into()), "install"),
             (Error::Mount(refused.into()), "mount options"),
             (Error::Helper("killed".to_owned()), "kernel log"),
         ] {

@@ -167,7 +167,7 @@ fn feature_arguments(kind: FileSystem) -> Result<Vec<String>> {
         return Ok(["-I", "256", "-O", EXT4_FEATURES].map(str::to_owned).into());
     }
     // mkfs.xfs refuses to disable a feature that it does not know. Without arguments, it lists its options.
-    let usage = tool("mkfs.xfs").output().context("run mkfs.xfs")?.stderr;
+    let usage = tool("mkfs.xfs").output().map_err(Error::running("mkfs.xfs"))?.stderr;
     let usage = String::from_utf8_lossy(&usage);
     let settings = XFS_LATER_FEATURES.map(|(flag, name)| [flag.to_owned(), format!("{name}=0")]);
     Ok(settings.into_iter().filter(|[_, off]| usage.contains(off.as_str())).flatten().collect())

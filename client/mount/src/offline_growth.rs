@@ -15,7 +15,7 @@ use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
 use crate::{
     disk::Disk,
-    error::{Context as _, Error, Result},
+    error::{Error, Result},
     exports::Exports,
     file_system::{FileSystem, Superblock},
     grow::can_grow_mounted_ext4,
@@ -193,7 +193,11 @@ async fn restore_blocks(from: &Volume, to: &Volume, range: Range<u64>) -> Result
 /// The work of [`Task::GrowOffline`]. A file system that needs a repair keeps its size, and e2fsck marks it.
 pub(crate) fn run(target: &Target) -> Result<()> {
     let (_held, device) = target.attach(false)?;
-    let checked = tool("e2fsck").args(["-f", "-p"]).arg(&device).output().context("run e2fsck")?;
+    let checked = tool("e2fsck")
+        .args(["-f", "-p"])
+        .arg(&device)
+        .output()
+        .map_err(Error::running("e2fsck"))?;
     match checked.status.code() {
         Some(..UNCORRECTED) => run_tool(tool("resize2fs").arg(&device)),
         Some(UNCORRECTED) => Ok(()),

@@ -184,7 +184,7 @@ pub(crate) fn tool(name: &str) -> Command {
 
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().display().to_string();
-    let output = command.output().context(format!("run {name}"))?;
+    let output = command.output().map_err(Error::running(&name))?;
     // The tool's lines become part of a one-line message.
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr =

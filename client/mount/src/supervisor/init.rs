@@ -197,7 +197,7 @@ impl Init<'_> {
                     .stdin(Stdio::null())
                     .stdout(Stdio::null())
                     .stderr(Stdio::null());
-                let check = shell.process_group(0).spawn().context("run the check")?;
+                let check = shell.process_group(0).spawn().map_err(Error::running("the check"))?;
                 self.check = Some((Pid::from_child(&check), now + self.plan.check_timeout));
             }
             _ => {}
@@ -212,7 +212,7 @@ fn spawn(command: &[String]) -> Result<Pid> {
         command.split_first().ok_or_else(|| Error::Helper("no command".to_owned()))?;
     let mut command = Command::new(name);
     let child = command.args(args).stdin(Stdio::null()).stdout(io::stderr()).spawn();
-    Ok(Pid::from_child(&child.context(format!("run {name}"))?))
+    Ok(Pid::from_child(&child.map_err(Error::running(name))?))
 }
 
 fn describe(status: WaitStatus) -> String {
