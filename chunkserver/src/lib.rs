@@ -18,17 +18,14 @@
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`config`] | start-up configuration |
 //! | [`server`] | registration, heartbeats and the control loop |
-//! | `compat` | former names of released items |
 //!
 //! [`replica`] enforces INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG. [`store`] and the checks on
 //! incoming frames enforce INV-SUM. Each queue has a size limit (INV-BOUND). See
 //! docs/internals/invariants.md.
 
 mod arm;
-#[doc(hidden)]
 pub mod budget;
 mod clock;
-mod compat;
 pub mod config;
 mod erasure;
 mod fragment;

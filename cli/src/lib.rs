@@ -7,7 +7,7 @@
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `target` | the default cluster and certificate of a command |
 //! | `help` | command groups and examples |
-//! | `output`, [`failure`] | tables, JSON and exit codes |
+//! | `output`, `failure` | tables, JSON and exit codes |
 //! | `interrupt` | signals during administrative commands |
 //! | `server` | server start-up |
 //! | `console` | web console |
@@ -20,7 +20,6 @@
 
 mod args;
 mod commands;
-mod compat;
 mod console;
 #[cfg(test)]
 mod documented;
@@ -42,8 +41,6 @@ pub mod units;
 mod version;
 
 pub use args::main;
-/// Alias of [`harness`], kept for compatibility.
-pub use harness as cluster;
-pub use tidewater_base::{block_trace, failure};
+use tidewater_base::failure;
 pub use tidewater_launcher::nbd_client;
 pub use version::set_commit;

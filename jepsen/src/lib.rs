@@ -23,7 +23,6 @@
 pub mod checker;
 mod clients;
 mod command;
-mod compat;
 mod content;
 mod direct_reads;
 pub mod disk;

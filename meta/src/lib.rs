@@ -31,7 +31,6 @@ mod environment;
 mod health;
 mod issuer;
 mod leader;
-#[doc(hidden)]
 pub mod narrative;
 mod node;
 mod predictor;
@@ -46,7 +45,6 @@ mod telemetry;
 #[cfg(test)]
 mod testing;
 
-#[doc(hidden)]
 pub mod findings {
     //! Health findings, and the checks that the CLI runs itself if the leader has no `Health` service.
 

@@ -290,7 +290,6 @@ impl SimMeta {
     }
 
     /// Adds the progress of the server's activating primaries to its latest heartbeat.
-    #[doc(hidden)]
     pub fn report_activations(
         &mut self,
         server: ServerId,

@@ -43,23 +43,7 @@ impl Right {
     }
 }
 
-/// Checks that `identity` may use `volume` and its snapshots. A program needs a grant on the volume's current name and,
-/// for a clone, at least a read-only grant on each ancestor, whose data the clone exposes. A retired ancestor also counts
-/// under its former name, so its clones keep running.
-///
-/// `lookup` returns the name of a volume and the id of its parent, or `None` if the volume is unknown.
-///
-/// # Errors
-///
-/// Returns the first volume that is unknown or not granted.
-pub fn check<'a>(
-    identity: &Identity,
-    volume: VolumeId,
-    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
-) -> Result<(), VolumeId> {
-    check_chain(identity, volume, Right::Write, lookup)
-}
-
+/// Checks the grants on `volume` and on each of its ancestors.
 fn check_chain<'a>(
     identity: &Identity,
     volume: VolumeId,
@@ -84,27 +68,18 @@ fn check_chain<'a>(
     Ok(())
 }
 
-/// Like [`check`], but also admits a retired template if `identity` may use one of `clones` that inherits from it. The
-/// former name alone is not enough, because it may have passed to another owner's volume.
+/// Checks that `identity` has `right` on `volume` and its snapshots. A program needs a grant on the volume's current name
+/// and, for a clone, at least a read-only grant on each ancestor, whose data the clone exposes. A retired ancestor also
+/// counts under its former name, so its clones keep running.
+///
+/// A retired template is also admitted if `identity` may use one of `clones` that inherits from it. The former name alone
+/// is not enough, because it may have passed to another owner's volume.
+///
+/// `lookup` returns the name of a volume and the id of its parent, or `None` if the volume is unknown.
 ///
 /// # Errors
 ///
-/// As for [`check`].
-#[doc(hidden)]
-pub fn check_with_clones<'a>(
-    identity: &Identity,
-    volume: VolumeId,
-    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
-    clones: impl Iterator<Item = VolumeId>,
-) -> Result<(), VolumeId> {
-    check_right(identity, volume, Right::Write, lookup, clones)
-}
-
-/// Like [`check_with_clones`], for any right.
-///
-/// # Errors
-///
-/// As for [`check`].
+/// Returns the first volume that is unknown or not granted.
 pub fn check_right<'a>(
     identity: &Identity,
     volume: VolumeId,

@@ -20,7 +20,6 @@
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
 
 pub mod aligned;
-#[doc(hidden)]
 pub mod background;
 pub mod checksum;
 pub mod coded;
@@ -29,39 +28,27 @@ pub mod erasure;
 pub mod feature_level;
 pub mod gate_lease;
 pub mod geometry;
-#[doc(hidden)]
 pub mod grants;
-#[doc(hidden)]
 pub mod health;
 pub mod ids;
-#[doc(hidden)]
 pub mod inherited;
 pub mod limits;
 pub mod lineage;
-#[doc(hidden)]
 pub mod locations;
 pub mod net;
-#[doc(hidden)]
 pub mod numeric;
-#[doc(hidden)]
 pub mod protection;
-#[doc(hidden)]
 pub mod read_ring;
 pub mod reason;
 pub mod record;
 pub mod recovery;
-#[doc(hidden)]
 pub mod resources;
 pub mod rocks_log;
-#[doc(hidden)]
 pub mod settings;
 pub mod snapshot;
-#[doc(hidden)]
 pub mod template;
-#[doc(hidden)]
 pub mod testing;
 pub mod tiering;
-#[doc(hidden)]
 pub mod units;
 pub mod wire;
 

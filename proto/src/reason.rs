@@ -85,7 +85,6 @@ reasons! {
 
 impl Reason {
     /// Adds this reason to a server's reply.
-    #[doc(hidden)]
     pub fn attach_to(self, mut status: Status) -> Status {
         status.metadata_mut().insert(KEY, MetadataValue::from_static(self.name()));
         status

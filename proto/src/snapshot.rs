@@ -12,14 +12,11 @@ pub const LIVE: u64 = 0;
 /// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
 pub const UNPLACED: u64 = 1;
 /// Like [`USAGE`], but the counts are of blocks. Requires feature level 4.
-#[doc(hidden)]
 pub const BLOCK_USAGE: u64 = u64::MAX - 3;
 /// As the base of a map, marks the blocks that are inherited. A map of the live volume also grants the
 /// [`INHERITED_LEASE`]. Requires feature level 4.
-#[doc(hidden)]
 pub const INHERITED: u64 = u64::MAX - 2;
 /// How long, after a request for a map against [`INHERITED`], no attachment with a newer token becomes ready.
-#[doc(hidden)]
 pub const INHERITED_LEASE: Duration = Duration::from_millis(250);
 /// Stands for a clone's parent as the base of a map, which then marks the chunks that are no longer inherited.
 /// Older servers refuse it as invalid.
@@ -119,7 +116,6 @@ pub enum Origin {
 }
 
 /// The id under which `segment` knows `snapshot`, or the live volume for `None`.
-#[doc(hidden)]
 pub fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
     let Some(snapshot) = snapshot else { return LIVE };
     let (ranges, _) = snapshot.segment_ranges.as_chunks::<2>();

@@ -18,7 +18,6 @@ pub fn skip(why: &str) {
 ///
 /// The test runner hides the output of a test that passes, so the reason also goes to the file that
 /// `TIDEWATER_SKIP_LOG` names.
-#[doc(hidden)]
 pub fn skip_on_this_kernel(why: &str) {
     eprintln!("skipped: {why}");
     if let Some(path) = env::var_os("TIDEWATER_SKIP_LOG") {
@@ -34,7 +33,6 @@ pub fn skip_on_this_kernel(why: &str) {
 /// # Panics
 ///
 /// If the variable is not a number.
-#[doc(hidden)]
 pub fn seed() -> u64 {
     let seed = env::var("TIDEWATER_SEED")
         .map_or(1, |text| text.parse().expect("TIDEWATER_SEED must be a whole number"));

@@ -27,7 +27,6 @@ impl Shard {
     }
 
     /// For how long the budget had refused `work` without interruption when it last asked.
-    #[doc(hidden)]
     pub fn background_wait(&self, work: Work) -> Duration {
         self.pace.allowance.waited(work)
     }

@@ -263,7 +263,6 @@ pub struct ShardCounters {
 
 impl ShardCounters {
     /// Those of the `reads` that local clients made directly from the devices.
-    #[doc(hidden)]
     pub fn direct_reads(&self) -> &std::sync::atomic::AtomicU64 {
         &self.direct_reads
     }

@@ -157,7 +157,6 @@ impl Shard {
     }
 
     /// Returns the replicas that wait for a device. The simulator puts them in its heartbeats.
-    #[doc(hidden)]
     pub fn paused_replicas(&self) -> Vec<ReplicaId> {
         self.local.counters.paused.get()
     }

@@ -80,7 +80,3 @@ pub use sizing::{
     CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
 };
 pub use watchdog::Watchdog;
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{Crew, Ground, Mended, Rest};

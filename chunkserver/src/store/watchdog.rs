@@ -102,7 +102,6 @@ impl Watchdog {
     }
 
     /// Sets the time after which a paused device has failed. The simulator has no control loop to do so.
-    #[doc(hidden)]
     pub fn set_pause_limit(&self, limit: Duration) {
         self.store.watched.set_pause_limit(limit);
     }

@@ -41,8 +41,6 @@ mod tests;
 mod volume;
 mod waits;
 
-#[doc(hidden)]
-pub use crate::compat::Pressure;
 pub use budget::Budget;
 pub use classes::{Classes, Features};
 pub use clustering::fit;

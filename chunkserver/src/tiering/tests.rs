@@ -111,7 +111,7 @@ impl Model {
         self.now += duration;
         loop {
             self.update();
-            let Some((first, eviction)) = self.policy.next_move(self.now) else { return };
+            let Some((first, eviction)) = self.policy.choose_move(self.now, true) else { return };
             for moved in eviction.into_iter().chain([first]) {
                 assert_eq!(self.chunks.tier(moved.chunk), Some(moved.from));
                 self.policy.started(moved);

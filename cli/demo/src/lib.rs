@@ -15,7 +15,6 @@ mod predict;
 mod reads;
 mod report;
 mod script;
-#[doc(hidden)]
 pub mod slow_tier;
 mod tiering;
 mod trace;

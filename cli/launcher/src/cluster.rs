@@ -224,7 +224,7 @@ impl Cluster {
                 Err(error) if error.reason == Reason::UnusableMetaNode => Err(error.message),
                 // An attempt whose answer came too late has created the cluster.
                 Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
-                result => Ok(result.map(drop).map_err(MetaError::from)),
+                result => Ok(result.map(drop)),
             }
         })??;
         self.await_leader()?;

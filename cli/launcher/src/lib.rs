@@ -9,7 +9,6 @@
 mod child;
 mod cluster;
 mod companion;
-mod compat;
 mod deadline;
 mod directory;
 mod error;

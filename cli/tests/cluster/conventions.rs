@@ -56,8 +56,8 @@ const RETIRED: &[(&str, &str)] = &[
     ("vitals", "heartbeat statistics"),
 ];
 
-/// Released names that cannot have an alias: fields, variants, trait methods and frame kinds. Each entry is a
-/// path prefix and the text that is allowed below it.
+/// Fields, variants and frame kinds that still have a retired word. Each entry is a path prefix and the text that is
+/// allowed below it.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     (
         "",
@@ -167,14 +167,9 @@ fn retired_words_are_found_in_names_but_not_in_comments_or_strings() {
 #[test]
 fn no_identifier_or_file_name_has_a_retired_word() {
     let mut found = Vec::new();
-    for (path, text) in texts().filter(|(path, _)| !path.ends_with("compat.rs")) {
+    for (path, text) in texts() {
         let path = path.strip_prefix(root()).expect("in the workspace").display().to_string();
         let mut code = code(&text);
-        // Former names are re-exported at their old paths.
-        while let Some(start) = code.find("pub use crate::compat::") {
-            let length = code[start..].find(';').expect("the item ends");
-            code.replace_range(start..start + length, "");
-        }
         let allowed = EXCEPTIONS.iter().filter(|(prefix, _)| path.starts_with(prefix));
         for exception in allowed.flat_map(|(_, exceptions)| *exceptions) {
             if code.contains(exception) {

@@ -27,7 +27,6 @@ pub(crate) fn sources() -> Vec<PathBuf> {
 
 #[test]
 fn product_code_does_not_use_the_harness() {
-    let source = root().join("cli/src");
     let mut product = files(&root().join("cli"), "rs");
     let exempt =
         ["tests", "src/harness.rs", "src/lib.rs", "launcher/src/harness", "launcher/src/lib.rs"];
@@ -37,16 +36,9 @@ fn product_code_does_not_use_the_harness() {
     for path in product {
         let text = fs::read_to_string(&path).expect("UTF-8");
         for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
-            // `compat` may alias the harness for old users of the library.
-            let is_use = line.contains("crate::cluster")
-                || line
-                    .split(|c: char| !c.is_alphanumeric() && c != '_')
-                    .any(|word| word == "harness");
-            assert!(
-                !is_use || path == source.join("compat.rs"),
-                "{}: use `launcher` in {line:?}",
-                path.display()
-            );
+            let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+            let is_use = words.any(|word| word == "harness");
+            assert!(!is_use, "{}: use `launcher` in {line:?}", path.display());
         }
     }
 }

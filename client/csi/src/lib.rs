@@ -27,14 +27,12 @@ mod status;
 use std::process::ExitCode;
 
 /// The CSI messages, clients and servers. They are exported for tests.
-#[doc(hidden)]
 #[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
 pub mod spec {
     tonic::include_proto!("csi.v1");
 }
 
 /// The kubelet's plugin registration protocol. It is exported for tests.
-#[doc(hidden)]
 #[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
 pub mod kubelet {
     tonic::include_proto!("pluginregistration");

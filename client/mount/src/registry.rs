@@ -59,7 +59,6 @@ pub(crate) mod file {
 }
 
 /// The first argument of the [helper](crate::run_helper) that replaces a dead server.
-#[doc(hidden)]
 pub const SERVER_ROLE: &str = "__serve";
 
 pub(crate) const CLOSED: &str = "closed";

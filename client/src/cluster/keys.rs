@@ -170,7 +170,7 @@ impl VolumeRef {
             Err(error) if error.reason == Reason::KeysChanged && *attempts < ATTEMPTS_MAX => {
                 Ok(false)
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
             Ok(_) => Ok(true),
         }
     }

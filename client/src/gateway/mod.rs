@@ -84,7 +84,6 @@ pub struct Gateway {
     metrics: GatewayMetrics,
     listeners: Listeners,
     vhost_user: Option<VhostUserDirectory>,
-    more: Option<mpsc::Receiver<ExportConfig>>,
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
 }
 
@@ -141,9 +140,9 @@ impl Gateway {
                 return Err(GatewayError::SameName { name: export.name().to_owned() });
             }
         }
-        let (metrics, listeners, vhost_user, more, reloads) = Default::default();
+        let (metrics, listeners, vhost_user, reloads) = Default::default();
         let settings = Settings { config, template, ..Settings::default() };
-        Ok(Self { settings, metrics, listeners, vhost_user, more, reloads })
+        Ok(Self { settings, metrics, listeners, vhost_user, reloads })
     }
 
     /// Attaches the configured exports only while they have clients, so that several gateways can list one volume.
@@ -186,17 +185,11 @@ impl Gateway {
         self
     }
 
-    /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
-    #[must_use]
-    pub fn add_from(self, more: mpsc::Receiver<ExportConfig>) -> Self {
-        Self { more: Some(more), ..self }
-    }
-
     /// Replaces the configured exports with each list received from `reloads`.
     ///
     /// An export that is no longer listed, or whose settings or volume have changed, accepts no new clients. It
     /// is detached, and replaced if necessary, when its last client disconnects. A listed export that was fenced
-    /// is attached again if its volume is free. Exports from [`add_from`](Self::add_from) are not removed.
+    /// is attached again if its volume is free.
     #[must_use]
     pub fn reload_from(self, reloads: mpsc::Receiver<Vec<ExportConfig>>) -> Self {
         Self { reloads: Some(reloads), ..self }
@@ -301,7 +294,7 @@ impl Gateway {
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
-        let Self { settings, metrics, listeners: bound, vhost_user, more, reloads } = self;
+        let Self { settings, metrics, listeners: bound, vhost_user, reloads } = self;
         let settings = Rc::new(settings);
         let config = &settings.config;
         let mut listeners =
@@ -349,7 +342,7 @@ impl Gateway {
             futures::join!(
                 server.serve(listeners, stop.clone()),
                 vhost_user,
-                exports.run(more, reloads, queries),
+                exports.run(reloads, queries),
                 stopping
             );
             let closed = exports.close().await;

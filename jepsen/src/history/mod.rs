@@ -24,7 +24,3 @@ pub use observations::{
 pub use operation::{
     Action, Malformed, Operation, RegisterValue, UNWRITTEN, final_reads, registers,
 };
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::ReignOf;

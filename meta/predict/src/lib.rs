@@ -11,7 +11,6 @@
 //! These modules are deterministic and independent of the replicated state.
 
 pub mod affinity;
-#[doc(hidden)]
 pub mod balancer;
 pub mod forecast;
 pub mod planner;

@@ -75,7 +75,7 @@ async fn run_to_completion<T: Send + 'static>(
     tokio::spawn(for_caller(change)).await.unwrap_or(Err(Failure::Stopping))
 }
 
-/// The gRPC services other than `Raft`. Each feature has its own, so the released `Meta` trait is stable.
+/// The gRPC services other than `Raft`.
 pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     let mut routes = Routes::builder();
     backups::register(handles, &mut routes);

@@ -1,4 +1,4 @@
-//! The `Pins` gRPC service. It is apart from `Migrations`, whose released trait cannot gain methods.
+//! The `Pins` gRPC service.
 
 use tidewater_proto::rpc::pins_server;
 

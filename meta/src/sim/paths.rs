@@ -13,7 +13,6 @@ use crate::{
     state::apply::recovery,
 };
 
-#[doc(hidden)]
 impl Command {
     /// Registers a server whose directory may be an older copy, which an operator has accepted.
     pub fn register_unverified(server: &Registration) -> Self {
@@ -25,7 +24,6 @@ impl Command {
     }
 }
 
-#[doc(hidden)]
 impl SimMeta {
     /// The server from which a set would recover, if `command` begins a recovery.
     pub fn survivor(&self, command: &Command) -> Option<ServerId> {

@@ -341,7 +341,6 @@ impl Writer {
 }
 
 /// Writes a prefix of `queue` with one vectored write, and returns its length in bytes.
-#[doc(hidden)]
 pub fn poll_write_queue(
     context: &mut Context<'_>,
     socket: &mut (impl AsyncWrite + Unpin),

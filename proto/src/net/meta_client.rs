@@ -3,15 +3,12 @@
 
 mod detour;
 mod error;
-#[doc(hidden)]
 pub mod forwarding;
 mod known;
-#[doc(hidden)]
 pub mod membership;
 mod memory;
 mod nodes;
 mod pace;
-#[doc(hidden)]
 pub mod store;
 
 use std::{
@@ -114,14 +111,12 @@ impl MetaClient {
 
     /// Like [`new`](Self::new), but also uses the nodes of the same cluster that this process has learned, or that are
     /// in its [store].
-    #[doc(hidden)]
     pub fn for_cluster(endpoints: &[String]) -> Result<Self, MetaError> {
         Self::with_credentials(endpoints, tls::current()?)
     }
 
     /// Like [`for_cluster`](Self::for_cluster). Under TLS, the process also follows the cluster's revocation lists while
     /// the client exists.
-    #[doc(hidden)]
     pub fn subscribed(endpoints: &[String], subscriber: Subscriber) -> Result<Self, MetaError> {
         let credentials = tls::current()?;
         let subscription = credentials.as_ref().map(|tls| tls.subscribe(endpoints, subscriber));
@@ -166,19 +161,16 @@ impl MetaClient {
     }
 
     /// The configured addresses, followed by the learned ones. The latter may have passed to another cluster.
-    #[doc(hidden)]
     pub fn known_nodes(&self) -> Vec<String> {
         self.nodes().addresses().to_vec()
     }
 
     /// The address of the node that the next call tries first.
-    #[doc(hidden)]
     pub fn current_node(&self) -> String {
         self.nodes().route().address
     }
 
     /// Whether the [current node](Self::current_node) is a follower that forwards this client's calls.
-    #[doc(hidden)]
     pub fn is_forwarded(&self) -> bool {
         self.nodes().detour.as_ref().is_some_and(|detour| detour.leader().is_some())
     }
@@ -227,7 +219,6 @@ impl MetaClient {
     }
 
     /// Keeps a process that makes no other calls informed of the members. Never returns.
-    #[doc(hidden)]
     pub async fn follow_nodes(self) {
         let timeouts = CallTimeouts { per_try: FOLLOW_PERIOD, total: FOLLOW_PERIOD };
         loop {
@@ -321,7 +312,6 @@ impl MetaClient {
     /// Like [`call_service`](Self::call_service), for an urgent request to the leader that may be duplicated. If it is
     /// unanswered after `delay`, it is also sent through every other node. Later calls use the node that answers first.
     /// The delay grows while the leader answers every call slowly.
-    #[doc(hidden)]
     pub async fn call_hedged<R, F, Fut>(
         &self,
         timeouts: CallTimeouts,

@@ -1,8 +1,6 @@
 //! Network transport: data-plane sockets and links, TLS, and the metadata cluster client.
 
-#[doc(hidden)]
 pub mod backlog;
-#[doc(hidden)]
 pub mod interfaces;
 pub mod link;
 pub mod meta_client;

@@ -45,7 +45,6 @@ pub async fn connect(
 /// # Errors
 ///
 /// Fails if the TLS handshake fails, or if the server of a plaintext connection is not trusted.
-#[doc(hidden)]
 pub async fn start(
     socket: Socket,
     credentials: Option<&Credentials>,

@@ -142,7 +142,6 @@ impl fmt::Display for Value {
 
 impl VolumeLimits {
     /// The value of `setting`, or else its default if it has one.
-    #[doc(hidden)]
     pub fn effective(&self, setting: LimitSetting) -> Option<Value> {
         let kind = &setting.definition().kind;
         self.get(setting).map(|stored| kind.decode(stored)).or_else(|| kind.default_value())

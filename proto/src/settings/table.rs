@@ -11,7 +11,6 @@ use crate::{
 /// are exhaustive, so a value or a field without a row does not compile.
 macro_rules! settings {
     ($($setting:ident in $field:ident: $definition:expr,)*) => {
-        #[doc(hidden)]
         impl LimitSetting {
             /// Every setting, in the order of help texts and stored rows.
             pub const ALL: &[Self] = &[$(Self::$setting),*];
@@ -31,7 +30,6 @@ macro_rules! settings {
             }
         }
 
-        #[doc(hidden)]
         impl VolumeLimits {
             /// The value of `setting`, if it is set.
             pub fn get(&self, setting: LimitSetting) -> Option<u64> {

@@ -189,7 +189,6 @@ impl Shard {
     /// Records that `received` bytes of a client's incomplete frame have arrived. `is_first` marks the first call for
     /// the frame. Returns a notice for the client while the frame makes slow progress, because the client would
     /// otherwise close the connection as silent and start the frame again.
-    #[doc(hidden)]
     pub fn client_progress(
         &self,
         client: &Client,

@@ -57,7 +57,6 @@ impl ActivationReport {
 
 impl Shard {
     /// Returns the progress of this shard's activating primaries. The simulator puts it in its heartbeats.
-    #[doc(hidden)]
     pub fn activations(&self) -> Vec<rpc::ActivationProgress> {
         self.local.counters.activations.get()
     }

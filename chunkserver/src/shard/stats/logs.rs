@@ -84,7 +84,6 @@ impl Shard {
     }
 
     /// Returns this shard's reports about absent replicas. The simulator puts them in its heartbeats.
-    #[doc(hidden)]
     pub fn log_reports(&self) -> Vec<rpc::LogReport> {
         self.local.counters.logs.get()
     }

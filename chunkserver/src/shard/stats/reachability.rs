@@ -59,7 +59,6 @@ impl Shard {
 
     /// Returns this shard's observations of its peers, without results of probes. The simulator puts them in its
     /// heartbeats.
-    #[doc(hidden)]
     pub fn path_report(&self) -> rpc::PathReport {
         let mut report = rpc::PathReport::default();
         self.local.counters.reachability.add_to(&mut report, self.local.now());

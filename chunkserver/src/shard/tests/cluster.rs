@@ -395,7 +395,10 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
         if piece % 10 == 9 {
             net.run_for(Duration::from_millis(100));
         }
-        assert!(net.shard(1).store.room(), "there is no room for others after {piece} writes");
+        assert!(
+            net.shard(1).store.backpressure().room(),
+            "there is no room for others after {piece} writes"
+        );
     }
 }
 
@@ -478,7 +481,7 @@ fn a_chunk_trimmed_in_pieces_is_freed_while_the_cluster_is_idle() {
     net.run_for(Duration::from_secs(1));
     net.destage(1);
     net.destage(2);
-    let free = |net: &mut Net| [1, 2].map(|id| net.shard(id).store.devices()[0].room().0);
+    let free = |net: &mut Net| [1, 2].map(|id| net.shard(id).store.contents.devices()[0].room().0);
     assert_eq!(free(&mut net), [255; 2]);
     for at in [0, 4096] {
         assert!(done(&net.ask(Action::Zero { extent: extent(at, 4096), discard: true })));

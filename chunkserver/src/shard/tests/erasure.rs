@@ -172,7 +172,13 @@ fn coded_chunks_are_read_and_changed_like_any_other_without_meta() {
     for durability in [Durability::Sync, Durability::Flush] {
         let mut cluster = Cluster::coded(durability);
         assert!(
-            (1..=2).all(|id| cluster.net.shard(id).store.chunk_table(ReplicaId(id)).is_empty())
+            (1..=2).all(|id| cluster
+                .net
+                .shard(id)
+                .store
+                .contents
+                .chunk_table(ReplicaId(id))
+                .is_empty())
         );
         cluster.check();
         let runs = cluster.net.ask(Action::Extents { extent: extent(0, 4 * MIB) });
@@ -347,7 +353,7 @@ fn a_returning_member_learns_of_codes_and_thaws_by_log_or_by_transfer() {
             r.primary = ReplicaId(2);
         });
         cluster.net.run_for(Duration::from_secs(2));
-        let stored = cluster.net.shard(2).store.chunk_table(ReplicaId(2));
+        let stored = cluster.net.shard(2).store.contents.chunk_table(ReplicaId(2));
         assert_eq!((cluster.references(2), stored.len()), (2, 1), "destaged: {is_destaged}");
         cluster.check();
     }

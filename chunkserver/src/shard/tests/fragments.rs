@@ -124,7 +124,7 @@ fn restart(net: &mut Net, id: ServerId) {
 }
 
 fn used_slots(net: &mut Net, id: u64) -> u32 {
-    let (free, capacity) = net.shard(id).store.devices()[0].room();
+    let (free, capacity) = net.shard(id).store.contents.devices()[0].room();
     capacity - free
 }
 

@@ -66,7 +66,9 @@ fn located_bytes(net: &mut Net, snapshot: u64) -> [Option<u8>; 5] {
         let rpc::ChunkLocation { slot, blocks, sums, .. } = location.as_ref()?;
         BlockSet::from_bytes(blocks.first_chunk()?).contains(block as u32).then_some(())?;
         let mut data = AlignedBuf::zeroed(BLOCK_BYTES as usize);
-        net.shard(1).store.devices()[0].read(*slot, block as u64 * BLOCK_BYTES, &mut data).unwrap();
+        net.shard(1).store.contents.devices()[0]
+            .read(*slot, block as u64 * BLOCK_BYTES, &mut data)
+            .unwrap();
         assert_eq!(sums[block * 8..][..8], checksum::sum(&data).to_le_bytes());
         Some(data[0])
     })
@@ -126,7 +128,7 @@ fn a_renewal_lists_a_released_slot_which_no_other_chunk_gets() {
     let first = locate(&mut net, first_chunk(LIVE));
     net.ask(Action::Zero { extent: extent(0, CHUNK_BYTES), discard: true });
     net.destage(1);
-    let next = net.shard(1).store.devices()[0].allocate().unwrap();
+    let next = net.shard(1).store.contents.devices()[0].allocate().unwrap();
     assert_ne!(next, first.chunks[0].slot, "INV-LOCATION");
     let rpc::DeviceLease { device, releases, .. } = first.devices[0];
     let known = vec![rpc::KnownReleases { device, releases }];
@@ -171,7 +173,7 @@ fn invalid_requests_an_earlier_feature_level_and_a_drain_are_refused() {
     for chunks in [vec![1_024], vec![u32::MAX], vec![0; CHUNKS_MAX + 1]] {
         assert!(is_refused(&mut net, chunks));
     }
-    net.shard(1).store.devices()[0].set_draining(true);
+    net.shard(1).store.contents.devices()[0].set_draining(true);
     assert!(is_refused(&mut net, vec![0]));
 
     let mut earlier = Net::new(&[LARGE], 0);
@@ -184,7 +186,7 @@ fn reported_reads_count_as_usage_telemetry_heat_and_device_load() {
     let mut net = stored();
     let sample = |net: &mut Net| net.shard(1).with_stats(|s, cx| s.telemetry.sample(cx, &[]));
     sample(&mut net);
-    let before = net.shard(1).store.devices()[0].totals().operations;
+    let before = net.shard(1).store.contents.devices()[0].totals().operations;
     let read = rpc::DirectRead { offset: 0, bytes: 4096, micros: 90 };
     for _ in 0..10 {
         let mut reads = vec![read; 100];
@@ -197,7 +199,7 @@ fn reported_reads_count_as_usage_telemetry_heat_and_device_load() {
     assert_eq!(shard.local.counters.direct_reads().load(Relaxed), 1_000);
     let usage = shard.local.counters.usage.counts().pop_first().unwrap().1;
     assert_eq!((usage.reads.ops, usage.reads.micros), (1_000, 90_000));
-    assert!(shard.store.devices()[0].totals().operations >= before + 1_000);
+    assert!(shard.store.contents.devices()[0].totals().operations >= before + 1_000);
     let hot = shard.tiering.read_hot(SEGMENT, shard.local.now(), Duration::from_secs(5));
     assert!(hot.iter().eq([0]));
 }

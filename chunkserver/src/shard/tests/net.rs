@@ -616,15 +616,16 @@ impl Net {
     /// Reads a server's replica directly, regardless of its role.
     pub(super) fn content(&mut self, id: u64, extent: Extent) -> Vec<u8> {
         let shard = self.shard(id);
-        let payload = shard.store.read(ReplicaId(id), extent, false, 0).unwrap_or_else(|| {
-            let mut out = Vec::new();
-            shard.store.poll(&mut out);
-            let read = out.into_iter().find_map(|completion| match completion {
-                crate::store::Completion::Read { tag: 0, result } => Some(result),
-                _ => None,
+        let payload =
+            shard.store.reader().read(ReplicaId(id), extent, false, 0).unwrap_or_else(|| {
+                let mut out = Vec::new();
+                shard.store.poll(&mut out);
+                let read = out.into_iter().find_map(|completion| match completion {
+                    crate::store::Completion::Read { tag: 0, result } => Some(result),
+                    _ => None,
+                });
+                read.expect("reads are done at once").expect("readable")
             });
-            read.expect("reads are done at once").expect("readable")
-        });
         payload.verify(extent).expect("sums match");
         payload.data.to_vec()
     }

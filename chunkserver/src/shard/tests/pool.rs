@@ -168,7 +168,7 @@ impl Member {
     fn admit(&mut self, change: &Change<Payload>) -> bool {
         let Change::Write { extent, .. } = change else { return true };
         let chunk = extent.chunks().start;
-        if !self.store.holds(self.id, chunk) {
+        if !self.store.contents.holds(self.id, chunk) {
             if self.space.room() == Room::NONE {
                 return false;
             }
@@ -191,7 +191,7 @@ impl Member {
 
     /// Journals and applies a change. Returns false if it is refused, or if the power fails before it is durable.
     fn commit(&mut self, change: &Change<Payload>) -> bool {
-        if !self.store.room() || !self.admit(change) {
+        if !self.store.backpressure().room() || !self.admit(change) {
             return false;
         }
         let replica = self.id;
@@ -225,9 +225,9 @@ impl Member {
     }
 
     fn check(&mut self) {
-        assert_eq!(self.store.chunk_count(self.id), self.content.len() as u64);
+        assert_eq!(self.store.contents.chunk_count(self.id), self.content.len() as u64);
         for (chunk, bytes) in self.content.clone() {
-            let found = self.store.read(self.id, blocks(chunk, 0, 256), false, 1);
+            let found = self.store.reader().read(self.id, blocks(chunk, 0, 256), false, 1);
             let found = found.or_else(|| {
                 self.poll().into_iter().find_map(|done| match done {
                     Completion::Read { result, .. } => result.ok(),
@@ -263,7 +263,7 @@ fn settle(members: &mut [Member]) {
     }
     for member in members {
         member.measure();
-        assert!(!member.has_failed && !member.store.is_destaging(), "{}", member.id);
+        assert!(!member.has_failed && !member.store.destaging.is_running(), "{}", member.id);
     }
 }
 
@@ -331,7 +331,7 @@ fn shards_never_promise_more_than_the_pool_holds() {
         members[shards - 1].fill();
         settle(&mut members);
         let stored: u64 = members.iter().map(|member| member.content.len() as u64).sum();
-        assert_eq!(u64::from(members[0].store.devices()[0].used_slots()), stored);
+        assert_eq!(u64::from(members[0].store.contents.devices()[0].used_slots()), stored);
         assert!(stored >= SLOTS * 7 / 8, "refused with {stored} chunks");
         members.iter_mut().for_each(Member::check);
     }
@@ -374,15 +374,15 @@ fn a_round_waits_for_the_mixed_slots_of_another_shard() {
     }
     idle.destage();
     idle.measure();
-    assert_eq!(idle.store.devices()[0].used_slots(), 42);
-    let available = u64::from(idle.store.devices()[0].room().0);
+    assert_eq!(idle.store.contents.devices()[0].used_slots(), 42);
+    let available = u64::from(idle.store.contents.devices()[0].room().0);
 
     busy.measure();
     assert!(busy.fill() > available, "mixed slots count as free");
     for _ in 0..3 {
         busy.measure();
         busy.destage();
-        assert!(busy.store.is_destaging() && !busy.has_failed);
+        assert!(busy.store.destaging.is_running() && !busy.has_failed);
     }
     settle(&mut members);
     members.iter_mut().for_each(Member::check);

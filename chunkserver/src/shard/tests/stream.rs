@@ -49,7 +49,7 @@ fn learning(level: u32, chunks: impl IntoIterator<Item = Vec<u8>>) -> Net {
 
 fn run_until_stored(net: &mut Net, chunks: usize) {
     for _ in 0..400 {
-        if net.shard(2).store.chunk_table(ReplicaId(2)).len() >= chunks {
+        if net.shard(2).store.contents.chunk_table(ReplicaId(2)).len() >= chunks {
             return;
         }
         net.run_for(Duration::from_millis(25));
@@ -111,7 +111,7 @@ fn no_stream_is_used_at_feature_level_0() {
 fn a_stream_resumes_after_the_learner_restarts() {
     let mut net = learning(1, (0..24).map(noise));
     run_until_stored(&mut net, 8);
-    let stored = net.shard(2).store.chunk_table(ReplicaId(2)).len() as u64;
+    let stored = net.shard(2).store.contents.chunk_table(ReplicaId(2)).len() as u64;
     assert!(stored < 24, "the transfer is already complete");
     net.stop(ServerId(2));
     net.start(ServerId(2));
@@ -126,7 +126,7 @@ fn a_stream_uses_only_the_unchanged_blocks_of_an_indexed_chunk() {
     let mut net = learning(1, (0..24).chain([0]).map(noise));
     run_until_stored(&mut net, 1);
     assert!(matches!(net.write(extent(4096, 512), 9), Reply::Done(_)));
-    assert!(!net.shard(2).store.holds(ReplicaId(2), 24), "the duplicate has been sent");
+    assert!(!net.shard(2).store.contents.holds(ReplicaId(2), 24), "the duplicate has been sent");
     assert_eq!(finish(&mut net, 25).deduplicated_bytes, MIB - 4096);
 }
 

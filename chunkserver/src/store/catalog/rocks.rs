@@ -139,7 +139,6 @@ impl RocksCatalog {
 
     /// Adds `rows`, which must be in key order, as one table at the lowest level that has room for their key range.
     /// Benchmarks build large catalogs this way.
-    #[doc(hidden)]
     pub fn ingest(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<(), CatalogError> {
         let Some((first, _)) = rows.first() else { return Ok(()) };
         // Several threads may ingest different key ranges.

@@ -193,9 +193,6 @@ impl Owner {
     }
 }
 
-/// Chunk versions that a read tries, in order.
-pub const OWNER_CHAIN: [Owner; 1] = [Owner::Volume];
-
 /// Key of a device.
 pub fn device_key(device: u16) -> Vec<u8> {
     [DEVICE_PREFIX, &device.to_be_bytes()].concat()

@@ -80,7 +80,7 @@ fn finished_read(store: &mut ShardStore) -> Option<Result<Payload, ReadError>> {
 
 /// Returns `None` if the read waits for a destage round.
 fn read(store: &mut ShardStore, chunk: u32) -> Option<Result<Payload, ReadError>> {
-    store.read(ONE, whole(chunk), false, 1).map(Ok).or_else(|| finished_read(store))
+    store.reader().read(ONE, whole(chunk), false, 1).map(Ok).or_else(|| finished_read(store))
 }
 
 fn assert_contents(store: &mut ShardStore, want: &BTreeMap<u32, Vec<u8>>, when: &str) {
@@ -134,7 +134,7 @@ fn run(driver: &mut Driver, steps: &[Step]) {
             Step::Discard(chunk) => discard(driver, chunk),
             Step::Destage => destage(driver),
             Step::Freeze => driver.freeze(),
-            Step::Tidy => driver.store.tidy(),
+            Step::Tidy => driver.store.destaging.tidy(&driver.store.contents),
         }
     }
 }
@@ -237,7 +237,7 @@ fn a_retried_round_does_not_repeat_a_copy_from_newer_data() {
         destage(&mut driver);
         change_other(&mut driver, Op::Discard { replica: 2, chunk: 0 });
         run(&mut driver, steps);
-        while driver.store.devices()[0].allocate().is_ok() {}
+        while driver.store.contents.devices()[0].allocate().is_ok() {}
         destage(&mut driver);
         assert!(!driver.failed && !driver.store.destaging.is_running(), "{steps:?}");
         check(&mut driver, "after the retry");
@@ -275,7 +275,8 @@ fn a_copy_includes_the_changes_that_a_running_round_writes() {
     driver.poll_journal();
     driver.step(&Op::Commit { replica: 1, lag: 0 });
     let changed = Extent::of_blocks(VERSION * 256 + 5..VERSION * 256 + 7);
-    let found = driver.store.read(ONE, changed, false, 1).expect("in the frozen generation");
+    let found =
+        driver.store.reader().read(ONE, changed, false, 1).expect("in the frozen generation");
     assert!(found.data == expected(committed(&driver))[&VERSION][5 * 4096..7 * 4096]);
     driver.poll();
     destage(&mut driver);
@@ -296,7 +297,14 @@ fn corruption_of_a_source_stays_detectable_and_repairable_in_its_copy() {
 
         let intact = expected(committed(&driver)).remove(&VERSION).expect("listed");
         let image = Payload::new(whole(VERSION), intact.clone().into());
-        driver.store.repair_blocks(ONE, whole(VERSION), image, None, 2);
+        driver.store.destaging.repair_blocks(
+            &driver.store.contents,
+            &mut driver.store.reads,
+            (ONE, whole(VERSION)),
+            image,
+            None,
+            2,
+        );
         assert_contents(&mut driver.store, &[(VERSION, intact)].into(), "after the repair");
     }
 }
@@ -309,7 +317,14 @@ fn a_repair_of_a_source_puts_no_newer_data_into_its_copy() {
     let first = Extent::of_blocks(0..1);
     let newer = expected(committed(&driver))[&0][..BLOCK_BYTES as usize].to_vec();
     let changed = driver.store.contents.last_change(ONE, 0);
-    driver.store.repair_blocks(ONE, first, Payload::new(first, newer.into()), changed, 2);
+    driver.store.destaging.repair_blocks(
+        &driver.store.contents,
+        &mut driver.store.reads,
+        (ONE, first),
+        Payload::new(first, newer.into()),
+        changed,
+        2,
+    );
     destage(&mut driver);
     assert!(matches!(read(&mut driver.store, VERSION), Some(Err(ReadError::Corrupt))));
 }
@@ -320,10 +335,10 @@ fn a_late_read_caches_nothing_of_a_chunk_that_a_copy_has_replaced() {
     driver.append(ONE, Change::Copy { from: 0, to: VERSION });
     driver.poll();
     let first = Extent::of_blocks(VERSION * 256..VERSION * 256 + 1);
-    assert!(driver.store.read(ONE, first, false, 1).is_none());
+    assert!(driver.store.reader().read(ONE, first, false, 1).is_none());
     driver.step(&Op::Commit { replica: 1, lag: 0 });
     driver.poll();
-    let cached = driver.store.read(ONE, first, false, 1).map(Ok);
+    let cached = driver.store.reader().read(ONE, first, false, 1).map(Ok);
     let found = cached.or_else(|| finished_read(&mut driver.store)).expect("finished");
     assert!(found.expect("readable").data == expected(committed(&driver))[&VERSION][..4096]);
 }
@@ -357,11 +372,23 @@ fn a_renamed_chunk_keeps_its_blocks_in_mixed_slots() {
 #[test]
 fn a_copy_counts_as_a_new_chunk_before_it_is_destaged() {
     let mut driver = after(&world(), &[]);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     run(&mut driver, &[COPY]);
-    assert_eq!((driver.store.free_chunks(), driver.store.chunk_count(ONE)), (free - 1, 3));
+    assert_eq!(
+        (
+            driver.store.accounts.free_chunks(&driver.store.contents),
+            driver.store.contents.chunk_count(ONE)
+        ),
+        (free - 1, 3)
+    );
     destage(&mut driver);
-    assert_eq!((driver.store.free_chunks(), driver.store.chunk_count(ONE)), (free - 1, 3));
+    assert_eq!(
+        (
+            driver.store.accounts.free_chunks(&driver.store.contents),
+            driver.store.contents.chunk_count(ONE)
+        ),
+        (free - 1, 3)
+    );
 }
 
 #[test]

@@ -84,11 +84,11 @@ fn existing_data_still_counts_as_used_space_while_a_transfer_starts() {
     let world = World::new();
     let mut store = with_own(&world);
     completions(&mut store);
-    let free = store.free_chunks();
-    store.begin_copy(COPY, Sequence(1));
-    assert_eq!(store.free_chunks(), free);
+    let free = store.accounts.free_chunks(&store.contents);
+    store.transfers().begin_copy(COPY, Sequence(1));
+    assert_eq!(store.accounts.free_chunks(&store.contents), free);
     completions(&mut store);
-    assert_eq!(store.free_chunks(), free);
+    assert_eq!(store.accounts.free_chunks(&store.contents), free);
 }
 
 /// A replica with one entry of its own.
@@ -103,7 +103,7 @@ fn with_own(world: &World) -> ShardStore {
 /// A replica with one entry of its own, receiving a transfer whose stream starts at entry 11.
 fn begun(world: &World) -> ShardStore {
     let mut store = with_own(world);
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     for streamed in [entry(11, 4096, 4096, 11), entry(12, CHUNK_BYTES + 512, 512, 12)] {
         log(&mut store, &streamed);
         store.apply(COPY, &streamed);
@@ -112,14 +112,14 @@ fn begun(world: &World) -> ShardStore {
 }
 
 fn put(store: &mut ShardStore, image: ChunkImage) {
-    store.put_chunk(COPY, image, false, 9);
+    store.transfers().put_chunk(COPY, image, false, 9);
     let out = completions(store);
     assert!(out.iter().any(|c| matches!(c, Completion::ChunkPut { tag: 9 })), "{out:?}");
 }
 
 /// Stores an image that includes every applied change.
 fn put_newer(store: &mut ShardStore, image: ChunkImage) {
-    store.expect_chunk(COPY, image.chunk);
+    store.transfers().expect_chunk(COPY, image.chunk);
     put(store, image);
 }
 
@@ -138,7 +138,7 @@ fn finish(store: &mut ShardStore) {
     let last = entry(13, CHUNK_BYTES + 4096, 512, 13);
     log(store, &last);
     store.apply(COPY, &last);
-    store.end_copy(COPY, position(13), Past::default(), None, 8);
+    store.transfers().end_copy(COPY, position(13), Past::default(), None, 8);
     assert!(store.freeze_wanted());
     let out = freeze(store, 13);
     assert!(out.iter().any(|c| matches!(c, Completion::CopyEnded { tag: 8 })), "{out:?}");
@@ -159,7 +159,7 @@ fn an_image_overrides_older_entries_but_not_newer_entries() {
     assert_eq!((found[0].base, found[0].copying, found[0].damaged), (position(13), None, false));
     assert_eq!(found[0].entries, [next], "the journal continues after the transfer");
     check_whole(&mut store);
-    assert_eq!(store.chunk_table(COPY), [(0, Sequence(11)), (1, Sequence(13))]);
+    assert_eq!(store.contents.chunk_table(COPY), [(0, Sequence(11)), (1, Sequence(13))]);
 }
 
 #[test]
@@ -177,9 +177,9 @@ fn an_interrupted_transfer_is_recovered_with_the_chunks_it_received() {
     assert_eq!((copy.base.sequence, copy.commit), (Sequence(0), Sequence(1)));
     assert_eq!(copy.entries, [entry(1, 0, 4096, 1)], "its own, and nothing of the stream");
     store.apply(COPY, &copy.entries[0]);
-    assert_eq!(store.chunk_table(COPY), [(0, Sequence(1)), (1, Sequence(12))]);
+    assert_eq!(store.contents.chunk_table(COPY), [(0, Sequence(1)), (1, Sequence(12))]);
 
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     for streamed in [entry(11, 4096, 4096, 11), entry(12, CHUNK_BYTES + 512, 512, 12)] {
         store.apply(COPY, &streamed);
     }
@@ -195,11 +195,14 @@ fn entries_streamed_during_a_transfer_do_not_fill_the_journal_permanently() {
 }
 
 fn stream_beside_a_copy(mut store: ShardStore, at: Position) {
-    store.begin_copy_at(Freeze { at, ..point(at.sequence.0, Past::default()) });
+    store.transfers().begin_copy_at(Freeze { at, ..point(at.sequence.0, Past::default()) });
     completions(&mut store);
     let mut rounds = 0;
     for sequence in 11..211 {
-        assert!(store.takes_entry(COPY), "the journal is full from entry {sequence} on");
+        assert!(
+            store.backpressure().takes_entry(COPY),
+            "the journal is full from entry {sequence} on"
+        );
         let streamed = entry(sequence, 4096, 4096, sequence as u8);
         log(&mut store, &streamed);
         completions(&mut store);
@@ -218,20 +221,25 @@ fn stream_beside_a_copy(mut store: ShardStore, at: Position) {
 fn a_discard_during_a_transfer_survives_a_transfer_restart() {
     let world = World::new();
     let mut store = with_own(&world);
-    store.begin_copy_at(point(1, Past::default()));
+    store.transfers().begin_copy_at(point(1, Past::default()));
     completions(&mut store);
     let extent = Extent::new(0, CHUNK_BYTES, SEGMENT).expect("valid");
     let change = Change::Zero { extent, discard: true };
     store.apply(COPY, &Entry { change, ..entry(11, 0, 512, 0) });
-    assert!(store.chunk_table(COPY).is_empty());
-    let gone = store.stored_chunks(COPY);
-    store.begin_copy(COPY, Sequence(1));
+    assert!(store.contents.chunk_table(COPY).is_empty());
+    let gone = store.contents.stored_chunks(COPY);
+    store.transfers().begin_copy(COPY, Sequence(1));
     for chunk in gone {
-        store.put_chunk(COPY, ChunkImage { chunk, changed: Sequence(12), image: None }, false, 9);
+        store.transfers().put_chunk(
+            COPY,
+            ChunkImage { chunk, changed: Sequence(12), image: None },
+            false,
+            9,
+        );
     }
-    store.mark_whole(COPY, 0);
+    store.contents.mark_whole(COPY, 0);
     store.apply(COPY, &entry(13, 4096, 4096, 13));
-    store.end_copy(COPY, position(13), Past::default(), Some([0].into()), 8);
+    store.transfers().end_copy(COPY, position(13), Past::default(), Some([0].into()), 8);
     freeze(&mut store, 13);
     assert!(read(&mut store, COPY, 0, 4096).iter().all(|&b| b == 0));
     assert!(read(&mut store, COPY, 4096, 4096).iter().all(|&b| b == 13));
@@ -245,8 +253,8 @@ fn stored_chunks_include_chunks_being_destaged() {
     let extent = Extent::new(0, CHUNK_BYTES, SEGMENT).expect("valid");
     let change = Change::Zero { extent, discard: true };
     store.apply(COPY, &Entry { change, ..entry(2, 0, 512, 0) });
-    assert!(store.chunk_table(COPY).is_empty());
-    assert_eq!(store.stored_chunks(COPY), [0].into());
+    assert!(store.contents.chunk_table(COPY).is_empty());
+    assert_eq!(store.contents.stored_chunks(COPY), [0].into());
 }
 
 /// The read finds the block as it was before the change that is on its way to the slots.
@@ -255,11 +263,11 @@ fn a_read_concurrent_with_a_transfer_start_caches_no_stale_block() {
     let mut store = with_own(&World::new());
     freeze(&mut store, 1);
     let block = Extent::new(0, 4096, SEGMENT).expect("valid");
-    assert!(store.read(COPY, block, true, 5).is_none(), "it is on the device");
+    assert!(store.reader().read(COPY, block, true, 5).is_none(), "it is on the device");
     let newer = entry(2, 0, 4096, 2);
     log(&mut store, &newer);
     store.apply(COPY, &newer);
-    store.begin_copy_at(point(2, Past::default()));
+    store.transfers().begin_copy_at(point(2, Past::default()));
     store.finish_reads();
     completions(&mut store);
     assert_eq!(read(&mut store, COPY, 0, 4096), [2; 4096]);
@@ -269,10 +277,10 @@ fn a_read_concurrent_with_a_transfer_start_caches_no_stale_block() {
 #[test]
 fn stored_chunks_include_chunks_being_destaged_by_a_transfer_start() {
     let mut store = with_own(&World::new());
-    store.begin_copy_at(point(1, Past::default()));
-    assert_eq!(store.stored_chunks(COPY), [0].into());
+    store.transfers().begin_copy_at(point(1, Past::default()));
+    assert_eq!(store.contents.stored_chunks(COPY), [0].into());
     completions(&mut store);
-    assert_eq!(store.stored_chunks(COPY), [0].into());
+    assert_eq!(store.contents.stored_chunks(COPY), [0].into());
 }
 
 #[test]
@@ -280,7 +288,7 @@ fn the_start_position_of_a_transfer_becomes_the_checkpoint() {
     let world = World::new();
     let mut store = with_own(&world);
     let applied = table(&[entry(1, 0, 4096, 1)]);
-    store.begin_copy_at(point(1, applied.clone()));
+    store.transfers().begin_copy_at(point(1, applied.clone()));
     completions(&mut store);
 
     let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
@@ -297,11 +305,11 @@ fn the_start_position_of_a_transfer_becomes_the_checkpoint() {
 fn a_transfer_without_streamed_entries_completes() {
     let world = World::new();
     let mut store = create_store(&world);
-    store.begin_copy(COPY, Sequence(0));
+    store.transfers().begin_copy(COPY, Sequence(0));
     // A learner's commit point is the primary's, though it has applied nothing.
     freeze(&mut store, 10);
     put(&mut store, image(0, 10, 50));
-    store.end_copy(COPY, position(10), Past::default(), None, 8);
+    store.transfers().end_copy(COPY, position(10), Past::default(), None, 8);
     let out = freeze(&mut store, 10);
     assert!(out.iter().any(|c| matches!(c, Completion::CopyEnded { tag: 8 })), "{out:?}");
     let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
@@ -328,9 +336,9 @@ fn chunks_that_the_primary_lacks_are_dropped_at_the_end() {
     put_newer(&mut store, image(1, 12, 60));
     let hole = ChunkImage { chunk: 0, changed: Sequence(12), image: None };
     put_newer(&mut store, hole);
-    store.end_copy(COPY, position(12), Past::default(), Some([0].into()), 8);
+    store.transfers().end_copy(COPY, position(12), Past::default(), Some([0].into()), 8);
     freeze(&mut store, 12);
-    assert!(store.chunk_table(COPY).is_empty());
+    assert!(store.contents.chunk_table(COPY).is_empty());
     assert!(read(&mut store, COPY, 0, SEGMENT).iter().all(|&b| b == 0));
 }
 
@@ -339,11 +347,11 @@ fn a_restarted_transfer_reapplies_entries_after_an_older_image() {
     let world = World::new();
     let mut store = begun(&world);
     // The next primary has a lower commit point than its predecessor, and lacks chunk 1.
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     let hole = ChunkImage { chunk: 1, changed: Sequence(11), image: None };
     put(&mut store, hole);
     store.apply(COPY, &entry(12, CHUNK_BYTES + 512, 512, 12));
-    store.end_copy(COPY, position(12), Past::default(), None, 8);
+    store.transfers().end_copy(COPY, position(12), Past::default(), None, 8);
     freeze(&mut store, 12);
     assert_eq!(read(&mut store, COPY, CHUNK_BYTES + 512, 512), [12; 512]);
 }
@@ -358,14 +366,14 @@ fn streamed_entries_wait_until_the_transfer_start_is_durable() {
     }
     completions(&mut store);
     store.apply(COPY, &own[0]);
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     // The next entry would be from a later epoch and directly follow an uncommitted one.
     assert!(
-        !store.takes_entry(COPY),
+        !store.backpressure().takes_entry(COPY),
         "a restart now would mistake the entry for the replica's own"
     );
     completions(&mut store);
-    assert!(store.takes_entry(COPY));
+    assert!(store.backpressure().takes_entry(COPY));
 }
 
 #[test]
@@ -373,14 +381,14 @@ fn a_restarted_transfer_discards_chunk_state_that_lacks_its_image() {
     let world = World::new();
     let mut store = begun(&world);
     // Chunk 1 has only entry 12; earlier changes were expected in the image.
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     completions(&mut store);
     for late in [entry(11, CHUNK_BYTES, 512, 11), entry(12, CHUNK_BYTES + 512, 512, 12)] {
         log(&mut store, &late);
         store.apply(COPY, &late);
     }
-    store.mark_whole(COPY, 1);
-    store.end_copy(COPY, position(12), Past::default(), None, 8);
+    store.contents.mark_whole(COPY, 1);
+    store.transfers().end_copy(COPY, position(12), Past::default(), None, 8);
     freeze(&mut store, 12);
     assert_eq!(read(&mut store, COPY, CHUNK_BYTES, 512), [11; 512]);
     assert_eq!(read(&mut store, COPY, CHUNK_BYTES + 512, 512), [12; 512]);
@@ -409,12 +417,12 @@ fn a_restarted_transfer_resumes_from_the_data_before_the_first_attempt() {
     for sequence in [13, 14] {
         store.apply(COPY, &entry(sequence, 0, 4096, sequence as u8));
     }
-    store.begin_copy(COPY, Sequence(1));
+    store.transfers().begin_copy(COPY, Sequence(1));
     store.apply(COPY, &entry(13, 0, 4096, 13));
     completions(&mut store);
     store.apply(COPY, &entry(14, 0, 4096, 14));
-    assert_eq!(store.chunk_table(COPY), [(0, Sequence(14))]);
-    store.end_copy(COPY, position(14), Past::default(), None, 8);
+    assert_eq!(store.contents.chunk_table(COPY), [(0, Sequence(14))]);
+    store.transfers().end_copy(COPY, position(14), Past::default(), None, 8);
     freeze(&mut store, 14);
     assert_eq!(read(&mut store, COPY, 0, 512), [14; 512]);
 }
@@ -423,7 +431,7 @@ fn a_restarted_transfer_resumes_from_the_data_before_the_first_attempt() {
 fn an_image_overrides_an_older_write_that_arrives_before_it_is_stored() {
     let world = World::new();
     let mut store = begun(&world);
-    store.expect_chunk(COPY, 0);
+    store.transfers().expect_chunk(COPY, 0);
     let older = entry(13, 0, 4096, 13);
     let shown = entry(14, 0, 4096, 50);
     store.apply(COPY, &older);
@@ -440,8 +448,8 @@ fn queued_images_are_synced_together_and_the_latest_per_chunk_wins() {
     let mut cost = |images: &[(u32, u8)]| {
         let before = world.clock.ops();
         for (tag, &(chunk, byte)) in (0..).zip(images) {
-            store.expect_chunk(COPY, chunk);
-            store.put_chunk(COPY, image(chunk, 12, byte), false, tag);
+            store.transfers().expect_chunk(COPY, chunk);
+            store.transfers().put_chunk(COPY, image(chunk, 12, byte), false, tag);
         }
         let out = completions(&mut store);
         let tags = out.iter().map(|c| match c {
@@ -470,7 +478,7 @@ fn with_a_corrupt_entry(world: &World) -> ShardStore {
     world.journal.flip("journal-0-0", 6 * BLOCK_BYTES + 9, 1);
     let (store, found) = world.open().expect("opens");
     assert_eq!((found[0].damaged, found[0].left), (true, Some(Sequence(0))));
-    assert!(store.has_given_up(COPY));
+    assert!(store.damaged.has_given_up(COPY));
     store
 }
 
@@ -529,9 +537,9 @@ fn a_damaged_replica_that_has_caught_up_is_healthy_despite_its_old_journal() {
     let taken =
         store.take_up(COPY, Salvage::IsFilled).expect("written").expect("nothing else is wrong");
     assert_eq!((taken.damaged, taken.copying, taken.entries.len()), (false, Some(Sequence(0)), 0));
-    store.begin_copy(COPY, Sequence(0));
+    store.transfers().begin_copy(COPY, Sequence(0));
     put(&mut store, image(0, 2, 50));
-    store.end_copy(COPY, position(2), Past::default(), None, 8);
+    store.transfers().end_copy(COPY, position(2), Past::default(), None, 8);
     freeze(&mut store, 2);
     drop(store);
     let (mut store, found) = world.open().expect("opens");
@@ -547,7 +555,7 @@ fn crash_during_unreplayed_overwrite(is_transfer: bool) {
     for step in 1.. {
         let world = World::new();
         let mut store = create_store(&world);
-        store.begin_copy(COPY, Sequence(0));
+        store.transfers().begin_copy(COPY, Sequence(0));
         put(&mut store, image(0, 10, 50));
         let overwrite = entry(11, 0, BYTES, 11);
         let committed = if is_transfer {
@@ -555,7 +563,7 @@ fn crash_during_unreplayed_overwrite(is_transfer: bool) {
             completions(&mut store);
             Sequence(11)
         } else {
-            store.end_copy(COPY, position(10), Past::default(), None, 8);
+            store.transfers().end_copy(COPY, position(10), Past::default(), None, 8);
             freeze(&mut store, 10);
             Sequence(10)
         };

@@ -174,7 +174,7 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
     assert!(whole.known.values().all(|known| known.commit > 20), "and commits");
     assert!(whole.store.accounts.adopted_slots() > 0, "a whole chunk stayed in its slot");
     assert!(
-        whole.store.is_scattered() && whole.store.destaging.tidied() > 0,
+        whole.store.destaging.is_scattered() && whole.store.destaging.tidied() > 0,
         "blocks went to mixed slots, and home"
     );
     println!("{points} crash points, {} ways each", KEEPS.len());
@@ -256,7 +256,7 @@ fn crash_during_tier_moves(upgrade: Option<u64>) {
     ops.extend([0, 1].map(|chunk| Op::Move { replica: 1, chunk, to: Tier::Hdd }));
     ops.push(Op::Poll);
     let whole = world();
-    let moves = run(&whole, &ops).expect("opens").store.take_moved();
+    let moves = run(&whole, &ops).expect("opens").store.moves.take_moved();
     assert_eq!(moves.iter().filter(|(_, moved)| *moved).count(), 10);
     println!("{} crash points", whole.clock.ops());
     for point in 1..=whole.clock.ops() {
@@ -286,7 +286,7 @@ fn a_chunk_is_in_its_slot_or_in_the_coded_map_at_any_crash() {
     let points = whole.clock.ops();
     let (store, found) = whole.open().expect("opens again");
     let bases: Vec<_> = found[0].applied.coded.bases().map(|(base, _)| base.0).collect();
-    assert_eq!((bases, store.chunk_count(ReplicaId(replica))), (vec![3, 4], 0));
+    assert_eq!((bases, store.contents.chunk_count(ReplicaId(replica))), (vec![3, 4], 0));
     for point in 1..=points {
         crash_at(&world(), point, &ops);
     }

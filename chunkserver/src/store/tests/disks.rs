@@ -81,26 +81,27 @@ impl Server {
             for op in [write, Op::Poll, Op::Commit { replica, lag: 0 }, Op::Freeze, Op::Poll] {
                 driver.step(&op);
             }
-            assert_eq!(driver.store.chunk_devices(ReplicaId(replica), 0).count(), 2);
+            assert_eq!(driver.store.contents.chunk_devices(ReplicaId(replica), 0).count(), 2);
         }
         driver
     }
 }
 
 fn used(store: &ShardStore) -> Vec<u32> {
-    store.devices().iter().map(|device| device.room().1 - device.room().0).collect()
+    store.contents.devices().iter().map(|device| device.room().1 - device.room().0).collect()
 }
 
 /// The number of replicas that have chunks on more than one device.
 fn scattered(driver: &Driver) -> usize {
-    let devices = |id: ReplicaId| driver.store.chunk_devices(id, 0).map(|(_, device)| device);
+    let devices =
+        |id: ReplicaId| driver.store.contents.chunk_devices(id, 0).map(|(_, device)| device);
     driver.known.keys().filter(|&&id| devices(id).collect::<BTreeSet<_>>().len() > 1).count()
 }
 
 fn move_chunk(driver: &mut Driver, replica: ReplicaId, chunk: u32, to: Tier) {
-    assert!(driver.store.move_chunk(replica, chunk, to, 7));
+    assert!(driver.start_move(replica, chunk, to, 7));
     driver.poll();
-    assert_eq!(driver.store.take_moved(), [(7, true)]);
+    assert_eq!(driver.store.moves.take_moved(), [(7, true)]);
 }
 
 /// Reviews every replica and moves its strays, as the shard does. Returns the number of moves.
@@ -138,7 +139,7 @@ fn replicas_keep_to_one_device_per_tier_and_a_failure_costs_only_its_share() {
     assert_eq!(regroup(&mut driver), 0);
     assert_intact(&mut driver);
 
-    driver.store.devices()[5].service.fail("test");
+    driver.store.contents.devices()[5].service.fail("test");
     let mut out = Vec::new();
     driver.store.poll(&mut out);
     assert_eq!(out.iter().filter(|done| matches!(done, Completion::Lost { .. })).count(), 2);
@@ -206,7 +207,7 @@ fn a_hard_disk_admits_writes_by_its_time_rather_than_their_size() {
             let at = number * stride % CHUNK_BYTES;
             store.create(replica, segment(replica)).expect("created");
             store.apply(replica, &entry(number + 1, at, 512));
-            !store.room()
+            !store.backpressure().room()
         };
         (0..300).find(is_full).map(|number| number + 1)
     };
@@ -242,8 +243,8 @@ fn a_device_that_fails_under_a_batch_leaves_no_slot_of_another_unwritten() {
     let mut store = server.open_with(|_, backends| backends.shape = LARGE_JOURNAL);
     let entries: Vec<_> = (1..=9).map(|id| (ReplicaId(id), entry(1, 0, CHUNK_BYTES))).collect();
     for (replica, entry) in &entries {
-        store.devices()[0].set_draining(*replica != ONE);
-        store.devices()[1].set_draining(*replica == ONE);
+        store.contents.devices()[0].set_draining(*replica != ONE);
+        store.contents.devices()[1].set_draining(*replica == ONE);
         store.create(*replica, segment(*replica)).expect("created");
         store.append(record(*replica, entry.clone()));
     }
@@ -345,7 +346,7 @@ async fn a_hung_direct_write_goes_to_the_journal_and_keeps_its_slot_until_it_ret
             thread::yield_now();
         }
         assert_eq!(device.has_failed(), fails_late);
-        assert!(store.probe_journal());
+        assert!(store.journal.probe(&store.contents, &mut store.destaging));
         wait(&mut store, |done| matches!(done, Completion::Probed).then_some(())).await;
         assert_eq!(used(&store), [1, 0]);
     }

@@ -231,6 +231,18 @@ impl Driver {
         Self { store, known: BTreeMap::new(), durable, failed: false, destaged: 0, primaries }
     }
 
+    /// Starts to move a chunk to the tier `to`. Returns false if the store refuses.
+    pub(super) fn start_move(
+        &mut self,
+        replica: ReplicaId,
+        chunk: u32,
+        to: Tier,
+        tag: u64,
+    ) -> bool {
+        let ShardStore { moves, contents, destaging, .. } = &mut self.store;
+        moves.move_chunk(contents, destaging, replica, chunk, to, tag)
+    }
+
     /// Creates replicas 1 to `count`. Returns false on power loss.
     pub(super) fn create(&mut self, count: u64) -> bool {
         for id in (1..=count).map(ReplicaId) {
@@ -270,16 +282,13 @@ impl Driver {
             Op::Commit { replica, lag } => self.commit(ReplicaId(replica), lag),
             Op::Freeze => self.freeze(),
             Op::Poll => self.poll(),
-            Op::Probe => drop(self.store.probe_journal()),
-            Op::Move { replica, chunk, to } => {
-                self.store.move_chunk(
-                    ReplicaId(replica),
-                    chunk,
-                    to,
-                    replica << 32 | u64::from(chunk),
-                );
+            Op::Probe => {
+                self.store.journal.probe(&self.store.contents, &mut self.store.destaging);
             }
-            Op::Tidy => self.store.tidy(),
+            Op::Move { replica, chunk, to } => {
+                self.start_move(ReplicaId(replica), chunk, to, replica << 32 | u64::from(chunk));
+            }
+            Op::Tidy => self.store.destaging.tidy(&self.store.contents),
             Op::Upgrade => self.store.set_feature_level(RELEASE_0_3),
         }
     }
@@ -294,14 +303,14 @@ impl Driver {
     }
 
     pub(super) fn append(&mut self, replica: ReplicaId, change: Change<Payload>) {
-        if self.store.room() {
+        if self.store.backpressure().room() {
             self.append_anyway(replica, change);
         }
     }
 
     /// Appends an entry from a remote primary if the store admits it.
     pub(super) fn follow(&mut self, replica: ReplicaId, byte: u8) -> bool {
-        let takes = self.store.takes_entry(replica);
+        let takes = self.store.backpressure().takes_entry(replica);
         if takes {
             self.write_anyway(replica, 16, byte);
         }
@@ -436,7 +445,7 @@ impl Driver {
 /// Reads, and checks the checksums that come with the bytes.
 pub(super) fn read(store: &mut ShardStore, replica: ReplicaId, at: u64, len: u64) -> Vec<u8> {
     let extent = Extent::new(at, len, SEGMENT).expect("valid");
-    let payload = store.read(replica, extent, false, 77).unwrap_or_else(|| {
+    let payload = store.reader().read(replica, extent, false, 77).unwrap_or_else(|| {
         let mut out = Vec::new();
         store.poll(&mut out);
         let read = out.into_iter().find_map(|completion| match completion {

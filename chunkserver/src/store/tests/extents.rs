@@ -72,10 +72,10 @@ pub(super) fn destage(driver: &mut Driver) {
 pub(super) fn settle(driver: &mut Driver) {
     destage(driver);
     for _ in 0..100 {
-        driver.store.tidy();
+        driver.store.destaging.tidy(&driver.store.contents);
         driver.poll();
     }
-    assert!(!driver.store.is_scattered() && !driver.failed);
+    assert!(!driver.store.destaging.is_scattered() && !driver.failed);
 }
 
 fn check(driver: &mut Driver) {
@@ -102,15 +102,15 @@ fn away(world: &World) -> usize {
 }
 
 pub(super) fn allocated(driver: &Driver) -> u32 {
-    let (available, slots) = driver.store.devices()[0].room();
+    let (available, slots) = driver.store.contents.devices()[0].room();
     slots - available
 }
 
 /// Bytes that `work` reads from and writes to the device.
 pub(super) fn device_bytes(driver: &mut Driver, work: impl FnOnce(&mut Driver)) -> u64 {
-    let before = driver.store.devices()[0].totals().bytes;
+    let before = driver.store.contents.devices()[0].totals().bytes;
     work(driver);
-    driver.store.devices()[0].totals().bytes - before
+    driver.store.contents.devices()[0].totals().bytes - before
 }
 
 /// The first replica with both chunks in their own slots.
@@ -160,7 +160,7 @@ fn a_sequential_stream_ends_in_the_chunks_own_slots() {
             settle(driver);
         });
         assert_eq!((bytes, away(&world), allocated(&driver)), (SEGMENT, 0, 2), "{pass}");
-        assert_eq!(driver.store.devices()[0].used_slots(), 2, "{pass}");
+        assert_eq!(driver.store.contents.devices()[0].used_slots(), 2, "{pass}");
         check(&mut driver);
     }
 }

@@ -67,7 +67,7 @@ fn a_failed_journal_write_is_reported_once_and_nothing_is_durable_after_it() {
     assert!(matches!(first[..], [Completion::DeviceFailed(Failure::Journal(_))]), "{first:?}");
     driver.write_anyway(ReplicaId(1), 8, 2);
     assert!(completions(&mut driver.store).is_empty());
-    assert!(!driver.store.room());
+    assert!(!driver.store.backpressure().room());
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_read_that_would_wait_for_a_failed_store_is_refused() {
     assert!(matches!(failed[..], [Completion::DeviceFailed(_)]), "{failed:?}");
 
     let extent = Extent::new(0, BLOCK_BYTES, SEGMENT).expect("a block");
-    assert!(driver.store.read(ReplicaId(1), extent, false, 77).is_none());
+    assert!(driver.store.reader().read(ReplicaId(1), extent, false, 77).is_none());
     let out = completions(&mut driver.store);
     let refused =
         matches!(out[..], [Completion::Read { tag: 77, result: Err(ReadError::OutOfService) }]);
@@ -226,7 +226,7 @@ fn a_device_failure_loses_only_the_replicas_on_that_device() {
     ] {
         driver.step(&op);
     }
-    assert!(!driver.failed && driver.store.room());
+    assert!(!driver.failed && driver.store.backpressure().room());
     let want = driver.known[&ReplicaId(2)].contents[3].clone();
     assert!(driver.read_hot(ReplicaId(2)) == want);
     let world = world.after_crash(Keep::None, 1);
@@ -277,7 +277,7 @@ fn a_dead_disk_blocks_startup_only_while_it_holds_replicas() {
         let (mut store, found) = open(&world).expect("the other device works");
         let damaged: Vec<_> = found.iter().map(|stored| stored.damaged).collect();
         assert_eq!(damaged, [true, false]);
-        assert_eq!(store.devices().iter().filter(|device| device.has_failed()).count(), 1);
+        assert_eq!(store.contents.devices().iter().filter(|device| device.has_failed()).count(), 1);
         assert_eq!(read(&mut store, ReplicaId(2), 0, 4096), [2; 4096]);
     }
 }
@@ -337,7 +337,11 @@ fn a_device_failure_found_by_one_shard_fails_the_replicas_of_other_shards() {
     assert!(failed, "a sync of the first device fails");
     assert_eq!(lost(&completions(&mut driver.store)), [1]);
     assert!(completions(&mut driver.store).is_empty(), "told once");
-    assert_eq!(driver.store.free_chunks(), 15, "what is lost takes no space on the other");
+    assert_eq!(
+        driver.store.accounts.free_chunks(&driver.store.contents),
+        15,
+        "what is lost takes no space on the other"
+    );
 }
 
 /// The round must read the rest of the chunk, and must not treat a failed read as data.
@@ -362,7 +366,7 @@ fn a_full_device_accepts_new_chunks_if_the_same_round_frees_others() {
     for op in [write(64, 2), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
-    assert_eq!(driver.store.free_chunks(), 0);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), 0);
     for op in [Op::Discard { replica: 1, chunk: 1 }, write(0, 1), Op::Poll, COMMIT] {
         driver.step(&op);
     }
@@ -376,13 +380,13 @@ fn a_full_device_accepts_new_chunks_if_the_same_round_frees_others() {
 fn a_chunk_whose_only_block_is_zeroed_in_parts_takes_no_space() {
     let world = World::new();
     let mut driver = start(&world);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     let zero = |sector| Op::Zero { replica: 1, sector, sectors: 4 };
     for (op, left) in [(write(0, 7), free - 1), (zero(0), free - 1), (zero(4), free)] {
         for op in [op, Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
             driver.step(&op);
         }
-        assert_eq!(driver.store.free_chunks(), left);
+        assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), left);
     }
 }
 
@@ -391,12 +395,16 @@ fn a_full_device_is_reported_and_loses_nothing() {
     let mut world = World::new();
     world.capacity_bytes = CHUNK_BYTES;
     let mut driver = start(&world);
-    assert_eq!(driver.store.free_chunks(), 1);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), 1);
     // Sector 48 is in the second range, whose first half ends chunk 0; sector 64 is in chunk 1.
     for op in [write(0, 1), write(64, 2), Op::Poll, COMMIT] {
         driver.step(&op);
     }
-    assert_eq!(driver.store.free_chunks(), 0, "what is in memory counts");
+    assert_eq!(
+        driver.store.accounts.free_chunks(&driver.store.contents),
+        0,
+        "what is in memory counts"
+    );
     driver.freeze();
     let out = completions(&mut driver.store);
     let full = |c: &Completion| {
@@ -431,15 +439,15 @@ fn replaced_entries_do_not_reappear_above_the_checkpoint() {
 fn a_deleted_replica_gives_its_slots_back() {
     let world = World::new();
     let mut driver = start(&world);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
-    assert_eq!(driver.store.free_chunks(), free - 1);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), free - 1);
     driver.store.delete(ReplicaId(1));
     let out = completions(&mut driver.store);
     assert!(matches!(out[..], [Completion::Deleted { replica: ReplicaId(1) }]), "{out:?}");
-    assert_eq!(driver.store.free_chunks(), free);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), free);
     assert!(world.open().expect("opens").1.is_empty());
 }
 
@@ -452,7 +460,10 @@ fn a_read_of_a_replica_that_is_deleted_meanwhile_finds_no_zeroes() {
         driver.step(&op);
     }
     let extent = Extent::new(0, BLOCK_BYTES, SEGMENT).expect("valid");
-    assert!(driver.store.read(ReplicaId(1), extent, true, 5).is_none(), "it is on the device");
+    assert!(
+        driver.store.reader().read(ReplicaId(1), extent, true, 5).is_none(),
+        "it is on the device"
+    );
     driver.store.delete(ReplicaId(1));
     let out = completions(&mut driver.store);
     let gone =
@@ -538,28 +549,31 @@ fn a_whole_chunk_whose_device_fails_goes_to_the_journal() {
 fn slots_of_entries_that_are_overwritten_before_a_round_are_free_after_it() {
     let world = World::new();
     let mut driver = start(&world);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     for op in [fill(0, 1), fill(0, 2), fill(1, 3), write(0, 4), Op::Poll, COMMIT] {
         driver.step(&op);
     }
     assert_eq!(driver.store.accounts.reserved_slots(), 3);
     assert_eq!(
-        driver.store.free_chunks(),
+        driver.store.accounts.free_chunks(&driver.store.contents),
         free - 4,
         "three slots, and one for what is laid over chunk 0"
     );
-    assert!(driver.store.has_slots_to_settle());
+    assert!(driver.store.accounts.has_slots_to_settle(&driver.store.contents));
     for op in [Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
-    assert!(!driver.store.has_slots_to_settle(), "else the shard would turn for nothing");
+    assert!(
+        !driver.store.accounts.has_slots_to_settle(&driver.store.contents),
+        "else the shard would turn for nothing"
+    );
     let reserved = driver.store.accounts.reserved_slots();
     assert_eq!(
         (driver.store.accounts.adopted_slots(), reserved),
         (1, 0),
         "chunk 1 alone is as it came"
     );
-    assert_eq!(driver.store.free_chunks(), free - 2);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), free - 2);
     assert_eq!((start_of(&mut driver, 0), start_of(&mut driver, 1)), (4, 3));
 }
 
@@ -570,12 +584,12 @@ fn entries_from_peers_wait_while_memory_is_full() {
     world.overlay_bytes = CHUNK_BYTES / 2;
     let mut driver = start(&world);
     for op in [fill(0, 7), Op::Poll, COMMIT] {
-        assert!(driver.store.takes_entry(ReplicaId(1)));
+        assert!(driver.store.backpressure().takes_entry(ReplicaId(1)));
         driver.step(&op);
     }
-    assert!(!driver.store.takes_entry(ReplicaId(1)));
+    assert!(!driver.store.backpressure().takes_entry(ReplicaId(1)));
     for op in [Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
-    assert!(driver.store.takes_entry(ReplicaId(1)), "it is in its slot");
+    assert!(driver.store.backpressure().takes_entry(ReplicaId(1)), "it is in its slot");
 }

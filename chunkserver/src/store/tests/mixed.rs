@@ -71,14 +71,18 @@ fn single_blocks_share_a_mixed_slot_until_merged_into_their_chunks() {
     let world = World::new();
     let mut driver = scattered(&world);
     check(&mut driver);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     driver.step(&Op::Tidy);
     driver.step(&Op::Poll);
-    assert_eq!((away(&world), driver.store.is_scattered()), (0, false));
-    assert_eq!(driver.store.free_chunks(), free, "mixed slots are nobody's space");
+    assert_eq!((away(&world), driver.store.destaging.is_scattered()), (0, false));
+    assert_eq!(
+        driver.store.accounts.free_chunks(&driver.store.contents),
+        free,
+        "mixed slots are nobody's space"
+    );
     check(&mut driver);
     // The slot is free for others.
-    let device = &driver.store.devices()[0];
+    let device = &driver.store.contents.devices()[0];
     let (available, slots) = device.room();
     assert_eq!(slots - available, 2, "one slot a chunk");
 }
@@ -124,9 +128,9 @@ fn block_ownership_in_mixed_slots_survives_a_restart() {
     let world = world.after_crash(Keep::None, 1);
     let mut driver = Driver::new(world.open().expect("opens").0);
     driver.known = known;
-    assert!(driver.store.is_scattered());
-    let chunks = [1, 2].map(|id| driver.store.chunk_count(ReplicaId(id)) as u32);
-    assert_eq!(driver.store.devices()[0].used_slots(), chunks[0] + chunks[1]);
+    assert!(driver.store.destaging.is_scattered());
+    let chunks = [1, 2].map(|id| driver.store.contents.chunk_count(ReplicaId(id)) as u32);
+    assert_eq!(driver.store.contents.devices()[0].used_slots(), chunks[0] + chunks[1]);
     check(&mut driver);
     // Overwrites and deletions leak no slots.
     driver.store.delete(ReplicaId(1));
@@ -134,7 +138,7 @@ fn block_ownership_in_mixed_slots_survives_a_restart() {
     assert!(matches!(out[..], [Completion::Deleted { .. }]), "{out:?}");
     driver.step(&Op::Tidy);
     driver.step(&Op::Poll);
-    let (available, slots) = driver.store.devices()[0].room();
+    let (available, slots) = driver.store.contents.devices()[0].room();
     assert_eq!((slots - available, away(&world)), (1, 0));
 }
 
@@ -151,9 +155,9 @@ fn a_filling_device_reclaims_mixed_slots_for_chunks() {
         write(&mut driver, replica, 0, 9);
         write(&mut driver, replica, 8, 9);
     }
-    assert_eq!(driver.store.free_chunks(), 2);
+    assert_eq!(driver.store.accounts.free_chunks(&driver.store.contents), 2);
     write(&mut driver, 1, 1, 4);
-    assert_eq!((away(&world), driver.store.is_scattered()), (0, false));
+    assert_eq!((away(&world), driver.store.destaging.is_scattered()), (0, false));
     check(&mut driver);
 }
 

@@ -133,7 +133,7 @@ fn a_missing_or_mismatched_row_half_is_damage_and_never_a_hole() {
         assert!(findings.iter().any(|text| text.contains("malformed")), "{damage:?}: {findings:?}");
 
         let extent = chunk_extent(0, 2 << 20).expect("a chunk");
-        assert!(store.read(ONE, extent, false, 1).is_none());
+        assert!(store.reader().read(ONE, extent, false, 1).is_none());
         let mut out = Vec::new();
         store.poll(&mut out);
         let has_failed = |done: &Completion| {
@@ -148,7 +148,7 @@ fn a_missing_or_mismatched_row_half_is_damage_and_never_a_hole() {
             let (store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
             assert!(found[0].damaged && found[0].left.is_some(), "{damage:?}: {found:?}");
             assert_eq!(found[0].lacks, [(0, 0)], "only the first chunk is fetched again");
-            let (free, slots) = store.devices()[0].room();
+            let (free, slots) = store.contents.devices()[0].room();
             assert_eq!(slots - free, 1, "only the second chunk has a slot");
         }
     }

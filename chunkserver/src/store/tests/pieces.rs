@@ -44,9 +44,9 @@ fn slow_replica() -> (World, Driver) {
     assert!(driver.create(2));
     for chunk in 0..2 {
         commit(&mut driver, Op::Fill { replica: 1, chunk, byte: BYTE });
-        assert!(driver.store.move_chunk(ONE, chunk as u32, Tier::Hdd, 7));
+        assert!(driver.start_move(ONE, chunk as u32, Tier::Hdd, 7));
         driver.poll();
-        assert_eq!(driver.store.take_moved(), [(7, true)]);
+        assert_eq!(driver.store.moves.take_moved(), [(7, true)]);
     }
     (world, driver)
 }
@@ -62,19 +62,19 @@ fn with_pieces() -> (World, Driver) {
 }
 
 fn slow_operations(driver: &Driver) -> u64 {
-    driver.store.devices()[1].totals().operations
+    driver.store.contents.devices()[1].totals().operations
 }
 
 /// Reads past the block cache, checks the data, and returns the hard disk's operations.
 fn slow_reads(driver: &mut Driver, offset: u64, bytes: u64) -> u64 {
     let before = slow_operations(driver);
-    driver.store.evict(ONE, Extent::new(offset, bytes, SEGMENT).expect("valid"));
+    driver.store.reads.evict(ONE, Extent::new(offset, bytes, SEGMENT).expect("valid"));
     assert!(read(&mut driver.store, ONE, offset, bytes).iter().all(|&byte| byte == BYTE));
     slow_operations(driver) - before
 }
 
 fn flash_slots(driver: &Driver) -> u32 {
-    FLASH_SLOTS - driver.store.devices()[0].room().0
+    FLASH_SLOTS - driver.store.contents.devices()[0].room().0
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn one_disk_operation_fills_the_wanted_pieces_which_then_serve_their_reads() {
     assert_eq!(slow_reads(&mut driver, 512, 2 * PIECE_BYTES - 512), 0);
     assert_eq!(slow_reads(&mut driver, PIECE_BYTES, PIECE_BYTES + BLOCK), 1, "piece 2 is absent");
     assert_eq!(flash_slots(&driver), 1);
-    assert_eq!(driver.store.devices()[0].used_slots(), 0);
+    assert_eq!(driver.store.contents.devices()[0].used_slots(), 0);
     let extent = Extent::new(BLOCK, BLOCK, SEGMENT).expect("valid");
     assert_eq!(driver.store.reads.piece_device(&driver.store.contents, ONE, extent), Some(0));
     for number in 0..2 {
@@ -112,7 +112,7 @@ fn a_stale_piece_is_a_miss() {
 #[test]
 fn a_corrupt_or_unreadable_piece_is_a_miss() {
     let (world, mut driver) = with_pieces();
-    driver.store.devices()[0].sync().expect("synced");
+    driver.store.contents.devices()[0].sync().expect("synced");
     for slot in 1..=2 {
         world.device.flip("slots", slot * CHUNK_BYTES, 0);
     }
@@ -144,7 +144,7 @@ fn losing_the_flash_with_all_pieces_keeps_the_replica_in_service() {
     assert_eq!(slow_reads(&mut driver, 0, BLOCK), 1);
     driver.store.reads.pieces.limit(u64::MAX);
     driver.poll();
-    assert_eq!(driver.store.devices()[0].piece_bytes(), 0);
+    assert_eq!(driver.store.contents.devices()[0].piece_bytes(), 0);
     assert!(!driver.failed && !driver.store.has_left(ONE));
 }
 
@@ -156,7 +156,7 @@ fn a_restart_a_drain_and_a_smaller_room_each_free_the_slots() {
     assert_eq!(flash_slots(&reopened), 0);
     for (is_draining, room, slots) in [(false, 1, 1), (true, 1, 0), (false, 0, 0)] {
         let (_world, mut driver) = with_pieces();
-        driver.store.devices()[0].set_draining(is_draining);
+        driver.store.contents.devices()[0].set_draining(is_draining);
         driver.store.reads.pieces.limit(room);
         driver.poll();
         assert_eq!(flash_slots(&driver), slots);
@@ -166,7 +166,7 @@ fn a_restart_a_drain_and_a_smaller_room_each_free_the_slots() {
 #[test]
 fn destaging_takes_the_last_slot_back_from_pieces() {
     let (_world, mut driver) = with_pieces();
-    for device in driver.store.devices() {
+    for device in driver.store.contents.devices() {
         while device.allocate().is_ok() {}
     }
     // The new chunk has the same bytes as the piece, so only the slot's release can cause the miss.
@@ -174,7 +174,7 @@ fn destaging_takes_the_last_slot_back_from_pieces() {
     for op in [write, Op::Poll, Op::Commit { replica: 2, lag: 0 }, Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
-    assert_eq!(driver.store.device_of(ReplicaId(2), 0), Some(0));
+    assert_eq!(driver.store.contents.device_of(ReplicaId(2), 0), Some(0));
     assert_eq!(slow_reads(&mut driver, 0, BLOCK), 1);
     assert!(!driver.failed);
 }
@@ -199,7 +199,7 @@ proptest! {
                 _ => driver.store.reads.pieces.want(&run(chunk * 16..(chunk + 1) * 16)),
             }
             if byte % 2 == 0 {
-                driver.store.evict(ONE, Extent::new(0, SEGMENT, SEGMENT).expect("valid"));
+                driver.store.reads.evict(ONE, Extent::new(0, SEGMENT, SEGMENT).expect("valid"));
                 let found = driver.read_hot(ONE);
                 prop_assert!(Some(&found) == driver.known[&ONE].contents.last());
             }
@@ -207,6 +207,6 @@ proptest! {
         driver.poll();
         driver.store.reads.pieces.limit(0);
         driver.poll();
-        prop_assert_eq!(driver.store.devices()[0].piece_bytes(), 0);
+        prop_assert_eq!(driver.store.contents.devices()[0].piece_bytes(), 0);
     }
 }

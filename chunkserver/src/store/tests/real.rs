@@ -63,7 +63,7 @@ pub(super) async fn wait<T>(store: &mut ShardStore, pick: impl Fn(Completion) ->
 
 async fn read(store: &mut ShardStore, at: u64, len: u64) -> Bytes {
     let extent = Extent::new(at, len, SEGMENT).expect("valid");
-    let payload = match store.read(REPLICA, extent, false, 3) {
+    let payload = match store.reader().read(REPLICA, extent, false, 3) {
         Some(payload) => payload,
         None => {
             wait(store, |c| match c {
@@ -230,7 +230,7 @@ async fn a_journal_probe_is_written_without_waiting_for_another_store_call() {
     let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
     let ready = store.ready().expect("a descriptor");
-    assert!(store.probe_journal(), "nothing is on its way");
+    assert!(store.journal.probe(&store.contents, &mut store.destaging), "nothing is on its way");
     tokio::time::timeout(DEADLINE, ready.wait()).await.expect("nobody had to poll for it");
     let mut out = Vec::new();
     store.poll(&mut out);
@@ -318,5 +318,5 @@ async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_
             assert!(found == want[at as usize..][..len as usize], "round {round}, offset {at}");
         }
     }
-    assert!(store.is_scattered());
+    assert!(store.destaging.is_scattered());
 }

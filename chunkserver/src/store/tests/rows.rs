@@ -46,23 +46,27 @@ fn a_malformed_row_damages_only_its_own_replica() {
     }
     driver.step(&Op::Freeze);
     driver.step(&Op::Poll);
-    let free = driver.store.free_chunks();
+    let free = driver.store.accounts.free_chunks(&driver.store.contents);
     spoil(&world, chunk_key(ReplicaId(1), 0, Owner::Volume));
     spoil(&world, replica_key(ReplicaId(2)));
 
     let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
     // The second replica's segment is unknown, so it is not listed.
     assert_eq!(damaged(&found), [(1, true), (3, false)]);
-    assert_eq!([1, 2, 3].map(|id| store.has_given_up(ReplicaId(id))), [true, true, false]);
-    assert_eq!(store.free_chunks(), free + 1, "the second has its slot until it is deleted");
+    assert_eq!([1, 2, 3].map(|id| store.damaged.has_given_up(ReplicaId(id))), [true, true, false]);
+    assert_eq!(
+        store.accounts.free_chunks(&store.contents),
+        free + 1,
+        "the second has its slot until it is deleted"
+    );
     assert_eq!(read(&mut store, ReplicaId(3), 0, BLOCK_BYTES), [3; BLOCK_BYTES as usize]);
     for replica in [1, 2].map(ReplicaId) {
         store.delete(replica);
         let out = completions(&mut store);
         let deleted = matches!(out[..], [Completion::Deleted { replica: id }] if id == replica);
-        assert!(deleted && !store.has_given_up(replica), "{out:?}");
+        assert!(deleted && !store.damaged.has_given_up(replica), "{out:?}");
     }
-    assert_eq!(store.free_chunks(), free + 2);
+    assert_eq!(store.accounts.free_chunks(&store.contents), free + 2);
 }
 
 #[test]
@@ -163,10 +167,14 @@ async fn a_corrupt_recent_row_hides_no_others() {
     let whole = |id: u64| found.iter().any(|c| c.replica == ReplicaId(id) && !c.damaged);
     for id in 1..=COPIES {
         assert!(whole(id), "replica {id}");
-        assert_eq!(store.chunk_table(ReplicaId(id)).len(), CHUNKS as usize);
+        assert_eq!(store.contents.chunk_table(ReplicaId(id)).len(), CHUNKS as usize);
     }
     assert!(!whole(last) && found.len() > 100, "{}", found.len());
-    assert_eq!(store.devices()[0].room(), (64 - taken, 64), "a removed replica leaks no slots");
+    assert_eq!(
+        store.contents.devices()[0].room(),
+        (64 - taken, 64),
+        "a removed replica leaks no slots"
+    );
 }
 
 #[tokio::test]
@@ -200,7 +208,11 @@ fn corrupt_the_table(directory: &tempfile::TempDir) {
         assert!((1..=3).contains(&lost.len()), "{start} start loses {lost:?}");
         assert_eq!(found.len() as u64, COPIES);
         for stored in found.iter().filter(|stored| !stored.damaged) {
-            assert_eq!(store.chunk_table(stored.replica).len(), CHUNKS as usize, "{start} start");
+            assert_eq!(
+                store.contents.chunk_table(stored.replica).len(),
+                CHUNKS as usize,
+                "{start} start"
+            );
         }
         for stored in lost {
             assert!(stored.left.is_some(), "{start} start: {stored:?}");

@@ -69,9 +69,9 @@ fn fill(world: &World) -> Driver {
 }
 
 fn assert_same(before: &mut Driver, mut after: Driver) {
-    assert_eq!(after.store.chunk_table(ONE), before.store.chunk_table(ONE));
-    assert_eq!(after.store.devices()[0].room(), before.store.devices()[0].room());
-    assert!(after.store.is_scattered() && after.read_hot(ONE) == before.read_hot(ONE));
+    assert_eq!(after.store.contents.chunk_table(ONE), before.store.contents.chunk_table(ONE));
+    assert_eq!(after.store.contents.devices()[0].room(), before.store.contents.devices()[0].room());
+    assert!(after.store.destaging.is_scattered() && after.read_hot(ONE) == before.read_hot(ONE));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn new_replicas_share_one_sync_that_precedes_their_first_record() {
     let (mut store, _) = world.open().expect("opens");
     let before = world.clock.ops();
     for id in (1..=100).map(ReplicaId) {
-        store.create_deferred(id, segment(id));
+        store.destaging.create_deferred(&mut store.contents, id, segment(id));
     }
     assert_eq!(world.clock.ops(), before);
     store.append(Record::Promise {

@@ -47,36 +47,36 @@ fn write(driver: &mut Driver, replica: u64, byte: u8) {
 
 fn finish(driver: &mut Driver) -> bool {
     driver.poll();
-    let [(7, moved)] = driver.store.take_moved()[..] else { panic!("expected one outcome") };
+    let [(7, moved)] = driver.store.moves.take_moved()[..] else { panic!("expected one outcome") };
     moved
 }
 
 fn move_to(driver: &mut Driver, tier: Tier) -> bool {
-    assert!(driver.store.move_chunk(ONE, 0, tier, 7));
+    assert!(driver.start_move(ONE, 0, tier, 7));
     finish(driver)
 }
 
 fn used(driver: &Driver) -> Vec<u32> {
-    driver.store.devices().iter().map(|device| device.room().1 - device.room().0).collect()
+    driver.store.contents.devices().iter().map(|device| device.room().1 - device.room().0).collect()
 }
 
 fn assert_intact(driver: &mut Driver) {
-    driver.store.evict(ONE, Extent::new(0, SEGMENT, SEGMENT).expect("valid"));
+    driver.store.reads.evict(ONE, Extent::new(0, SEGMENT, SEGMENT).expect("valid"));
     assert!(Some(&driver.read_hot(ONE)) == driver.known[&ONE].contents.last());
 }
 
 #[test]
 fn a_move_keeps_content_and_sequence_and_a_rewrite_keeps_the_tier() {
     let (world, mut driver) = two_tiers(16);
-    let table = driver.store.chunk_table(ONE);
-    assert!(!driver.store.move_chunk(ONE, 1, Tier::Hdd, 7), "a hole");
-    assert!(!driver.store.move_chunk(ONE, 0, Tier::Ssd, 7), "no such tier");
+    let table = driver.store.contents.chunk_table(ONE);
+    assert!(!driver.start_move(ONE, 1, Tier::Hdd, 7), "a hole");
+    assert!(!driver.start_move(ONE, 0, Tier::Ssd, 7), "no such tier");
     assert!(move_to(&mut driver, Tier::Hdd));
-    assert_eq!((driver.store.chunk_table(ONE), used(&driver)), (table, vec![0, 1]));
+    assert_eq!((driver.store.contents.chunk_table(ONE), used(&driver)), (table, vec![0, 1]));
     write(&mut driver, 1, 3);
     assert_intact(&mut driver);
     let (reopened, _) = world.after_crash(Keep::None, 1).open().expect("opens");
-    assert!(reopened.chunk_devices(ONE, 0).eq([(0, 1)]));
+    assert!(reopened.contents.chunk_devices(ONE, 0).eq([(0, 1)]));
     assert!(move_to(&mut driver, Tier::Nvme));
     assert_eq!(used(&driver), [1, 0]);
     assert_intact(&mut driver);
@@ -90,7 +90,7 @@ fn promoted() -> (World, Driver) {
 }
 
 fn operations(driver: &Driver) -> Vec<u64> {
-    driver.store.devices().iter().map(|device| device.totals().operations).collect()
+    driver.store.contents.devices().iter().map(|device| device.totals().operations).collect()
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn evicting_an_unchanged_chunk_does_no_device_io() {
     assert_eq!((operations(&driver), used(&driver)), (before, vec![0, 1]));
     assert_intact(&mut driver);
     let (reopened, _) = world.after_crash(Keep::None, 1).open().expect("opens");
-    assert!(reopened.chunk_devices(ONE, 0).eq([(0, 1)]));
+    assert!(reopened.contents.chunk_devices(ONE, 0).eq([(0, 1)]));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn eviction_after_a_write_does_not_use_the_stale_copy() {
 #[test]
 fn kept_copy_counts_as_free_and_is_overwritten_last() {
     let (_world, driver) = promoted();
-    let slow = &driver.store.devices()[1];
+    let slow = &driver.store.contents.devices()[1];
     assert_eq!(slow.room(), (16, 16));
     for _ in 0..16 {
         assert!(slow.keeps((ONE, 0)));
@@ -132,7 +132,7 @@ fn deleting_a_replica_drops_its_kept_copies() {
     let (_world, mut driver) = promoted();
     driver.store.delete(ONE);
     driver.poll();
-    assert!(!driver.store.devices()[1].keeps((ONE, 0)));
+    assert!(!driver.store.contents.devices()[1].keeps((ONE, 0)));
     assert_eq!(used(&driver), [0, 0]);
 }
 
@@ -140,7 +140,7 @@ fn deleting_a_replica_drops_its_kept_copies() {
 fn promotion_serves_reads_before_its_switch() {
     let (_world, mut driver) = two_tiers(16);
     assert!(move_to(&mut driver, Tier::Hdd));
-    assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
+    assert!(driver.start_move(ONE, 0, Tier::Nvme, 7));
     assert!(!driver.store.moves.is_buffered(ONE, 0));
     driver.store.stage_moves();
     driver.store.handle_mover_report();
@@ -154,7 +154,7 @@ fn promotion_serves_reads_before_its_switch() {
 
 /// Starts a promotion of chunk 0, and delivers only its first report, so that the shard sees the read as in progress.
 fn begin_promotion(driver: &mut Driver) {
-    assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
+    assert!(driver.start_move(ONE, 0, Tier::Nvme, 7));
     driver.store.stage_moves();
     driver.store.handle_mover_report();
     assert!(driver.store.moves.is_reading(ONE, 0));
@@ -199,13 +199,13 @@ fn a_read_that_waits_for_a_promotion_includes_newer_writes() {
 fn a_write_or_a_deletion_during_the_copy_cancels_the_move() {
     let (_world, mut driver) = two_tiers(16);
     freeze_write(&mut driver, 1, 2);
-    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
-    assert!(!driver.store.move_chunk(ONE, 0, Tier::Hdd, 8), "already moving");
+    assert!(driver.start_move(ONE, 0, Tier::Hdd, 7));
+    assert!(!driver.start_move(ONE, 0, Tier::Hdd, 8), "already moving");
     driver.store.stage_moves();
     assert_eq!(used(&driver)[1], 1);
     assert!(!finish(&mut driver));
     assert_intact(&mut driver);
-    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
+    assert!(driver.start_move(ONE, 0, Tier::Hdd, 7));
     driver.store.stage_moves();
     driver.store.delete(ONE);
     assert!(!finish(&mut driver));
@@ -228,14 +228,14 @@ fn corruption_or_a_failed_target_leaves_the_chunk_in_place() {
 fn destaging_takes_the_last_slot_back_from_a_move() {
     let (_world, mut driver) = two_tiers(1);
     for _ in 0..15 {
-        driver.store.devices()[1].allocate().expect("room");
+        driver.store.contents.devices()[1].allocate().expect("room");
     }
     freeze_write(&mut driver, 2, 2);
-    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
+    assert!(driver.start_move(ONE, 0, Tier::Hdd, 7));
     driver.store.stage_moves();
     assert_eq!(used(&driver), [1, 16]);
     assert!(!finish(&mut driver) && !driver.failed);
-    assert_eq!(driver.store.device_of(TWO, 0), Some(1), "spilled to the next tier");
+    assert_eq!(driver.store.contents.device_of(TWO, 0), Some(1), "spilled to the next tier");
     assert_intact(&mut driver);
 }
 
@@ -243,10 +243,10 @@ fn destaging_takes_the_last_slot_back_from_a_move() {
 fn a_drain_empties_a_device_including_its_mixed_slots() {
     let (_world, mut driver) = two_tiers(16);
     write(&mut driver, 1, 3);
-    assert!(driver.store.is_scattered());
-    driver.store.devices()[0].set_draining(true);
+    assert!(driver.store.destaging.is_scattered());
+    driver.store.contents.devices()[0].set_draining(true);
     write(&mut driver, 2, 2);
-    assert!(!driver.store.move_chunk(TWO, 0, Tier::Nvme, 7));
+    assert!(!driver.start_move(TWO, 0, Tier::Nvme, 7));
     assert!(move_to(&mut driver, Tier::Hdd));
     assert_eq!(used(&driver), [0, 2]);
     assert_intact(&mut driver);
@@ -255,37 +255,43 @@ fn a_drain_empties_a_device_including_its_mixed_slots() {
 #[test]
 fn a_nearly_full_fast_tier_still_uses_mixed_slots() {
     let (_world, mut driver) = two_tiers(32);
-    while driver.store.devices()[0].room().0 > driver.store.reserve_slots(0) {
-        driver.store.devices()[0].allocate().expect("room");
+    while driver.store.contents.devices()[0].room().0 > driver.store.contents.store.reserve_slots(0)
+    {
+        driver.store.contents.devices()[0].allocate().expect("room");
     }
     assert_eq!(used(&driver)[0], 28);
     write(&mut driver, 1, 3);
-    assert!(driver.store.is_scattered());
+    assert!(driver.store.destaging.is_scattered());
 }
 
 #[test]
 fn written_and_transferred_chunks_start_at_the_home_tier() {
     let (_world, mut driver) = two_tiers(16);
-    driver.store.set_home_tier(TWO, Some(Tier::Hdd));
+    driver.store.contents.set_home_tier(TWO, Some(Tier::Hdd));
     write(&mut driver, 2, 2);
     let extent = Extent::new(CHUNK_BYTES, CHUNK_BYTES, SEGMENT).expect("valid");
-    let image = driver.store.read(ONE, extent, false, 0);
-    driver.store.begin_copy(TWO, Sequence(1));
-    driver.store.put_chunk(TWO, ChunkImage { chunk: 1, changed: Sequence(2), image }, false, 0);
+    let image = driver.store.reader().read(ONE, extent, false, 0);
+    driver.store.transfers().begin_copy(TWO, Sequence(1));
+    driver.store.transfers().put_chunk(
+        TWO,
+        ChunkImage { chunk: 1, changed: Sequence(2), image },
+        false,
+        0,
+    );
     driver.poll();
-    assert!(driver.store.chunk_devices(TWO, 0).eq([(0, 1), (1, 1)]));
+    assert!(driver.store.contents.chunk_devices(TWO, 0).eq([(0, 1), (1, 1)]));
 }
 
 #[test]
 fn heat_survives_a_restart_and_is_deleted_with_the_replica() {
     let (world, mut driver) = two_tiers(16);
-    driver.store.save_heat(ONE, vec![1, 2]);
+    driver.store.destaging.save_heat(&driver.store.contents, ONE, vec![1, 2]);
     driver.poll();
     let (mut store, _) = world.after_crash(Keep::None, 1).open().expect("opens");
-    assert_eq!(store.load_heat(ONE), Some(vec![1, 2]));
+    assert_eq!(store.contents.load_heat(ONE), Some(vec![1, 2]));
     store.delete(ONE);
     store.poll(&mut Vec::new());
-    assert_eq!(store.load_heat(ONE), None);
+    assert_eq!(store.contents.load_heat(ONE), None);
 }
 
 /// A clock on which rate-limited devices hang while the lock is held.
@@ -315,9 +321,9 @@ async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
     let hung = gate.0.write();
     let extent = Extent::new(0, 32 << 10, SEGMENT).expect("valid");
     for tag in 0..16 {
-        assert!(store.read(ONE, extent, false, tag).is_none());
+        assert!(store.reader().read(ONE, extent, false, tag).is_none());
     }
-    assert!(store.move_chunk(ONE, 0, Tier::Nvme, 7));
+    assert!(store.moves.move_chunk(&store.contents, &store.destaging, ONE, 0, Tier::Nvme, 7));
 
     let entry = entry(1, 0, 4096);
     let segment = super::driver::segment(TWO);
@@ -340,10 +346,10 @@ async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
         committed: Sequence(1),
     }]);
     wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
-    assert!(store.read(TWO, extent, false, 99).is_none());
+    assert!(store.reader().read(TWO, extent, false, 99).is_none());
     wait(&mut store, |c| matches!(c, Completion::Read { tag: 99, result: Ok(_) }).then_some(()))
         .await;
-    assert!(store.take_moved().is_empty());
+    assert!(store.moves.take_moved().is_empty());
     drop(hung);
     wait(&mut store, |c| matches!(c, Completion::Read { tag: 15, result: Ok(_) }).then_some(()))
         .await;
@@ -356,11 +362,11 @@ fn a_backlog_on_the_hdd_delays_only_writes_to_the_hdd() {
     let store = &mut driver.store;
     let extent = Extent::new(0, 512, SEGMENT).expect("valid");
     for sequence in 2..258 {
-        assert!(!store.delays_write(ONE, extent) && !store.freeze_wanted());
+        assert!(!store.contents.delays_write(ONE, extent) && !store.freeze_wanted());
         store.apply(ONE, &entry(sequence, 0, 512));
     }
-    assert!(store.delays_write(ONE, extent) && store.freeze_wanted());
-    assert!(store.room() && !store.delays_write(TWO, extent));
+    assert!(store.contents.delays_write(ONE, extent) && store.freeze_wanted());
+    assert!(store.backpressure().room() && !store.contents.delays_write(TWO, extent));
     store.freeze(Vec::new());
-    assert!(!store.delays_write(ONE, extent));
+    assert!(!store.contents.delays_write(ONE, extent));
 }

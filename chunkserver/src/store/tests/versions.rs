@@ -99,7 +99,7 @@ fn committed_versions_survive_a_power_failure_at_every_write() {
         for change in &changes[..durable] {
             let Change::Write { extent, data } = change else { unreachable!("only writes") };
             let mut done = Vec::new();
-            let read = store.read(REPLICA, *extent, false, 1).or_else(|| {
+            let read = store.reader().read(REPLICA, *extent, false, 1).or_else(|| {
                 store.poll(&mut done);
                 done.into_iter().find_map(|done| match done {
                     Completion::Read { result, .. } => result.ok(),

@@ -19,7 +19,7 @@ use crate::tiering::{
 pub(super) const QUEUE_SECONDS: f32 = 5.0;
 /// Listed victims that are scored again for each eviction.
 const VICTIMS_COMPARED: usize = 16;
-/// Candidates that one call of [`Policy::next_move`] may reject.
+/// Candidates that one call of [`Policy::choose_move`] may reject.
 const ATTEMPTS: usize = 32;
 /// A miss may evict a chunk of up to this many times its priority, because further accesses usually follow.
 const RECENCY_BONUS: f32 = 2.0;
@@ -27,12 +27,8 @@ const RECENCY_BONUS: f32 = 2.0;
 const OUTRANKING_WEIGHT: f32 = 1.5;
 
 impl Policy {
-    /// Returns the next move, and the eviction that must start with it. The rooms must be up to date.
-    pub fn next_move(&mut self, time: Duration) -> Option<(Move, Option<Move>)> {
-        self.choose_move(time, true)
-    }
-
-    /// Like [`next_move`](Self::next_move), but leaves the guesses waiting unless `may_guess`.
+    /// Returns the next move, and the eviction that must start with it. Guesses keep waiting unless `may_guess`. The
+    /// caller must first refresh the free space of each tier.
     pub(crate) fn choose_move(
         &mut self,
         time: Duration,

@@ -153,7 +153,7 @@ fn guesses_continue_if_their_reader_waits_only_for_the_end_of_the_promotion() {
         for chunk in passes().into_iter().map(|chunk| id(1, chunk)) {
             model.now += 4 * STEP;
             // The reader arrives after 10 of the 15 ms for which a promotion reads.
-            let started = model.policy.next_move(model.now);
+            let started = model.policy.choose_move(model.now, true);
             let moves = started.map(|(first, eviction)| eviction.into_iter().chain([first]));
             let moves: Vec<_> = moves.into_iter().flatten().collect();
             for &started in &moves {

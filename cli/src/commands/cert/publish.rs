@@ -135,7 +135,7 @@ impl Publisher<'_> {
         });
         runtime()?.block_on(sent).map_err(|error| {
             let reason = error.reason;
-            Unpublished { failure: super::online::refusal(error.into()), reason }
+            Unpublished { failure: super::online::refusal(error), reason }
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps the top-level modules of a crate free of cycles.
 //!
 //! The table in the comments of `lib.rs` declares the order: a module may use only the modules listed before it.
-//! Test code is exempt, and so is `pub use crate::compat::..`, which keeps a released item at its old path.
+//! Test code is exempt.
 
 use std::{collections::BTreeSet, fs};
 
@@ -124,7 +124,6 @@ impl Scan {
         loop {
             tokens = match tokens {
                 ["#", "[", "cfg", "(", "test", ")", "]", rest @ ..] => &rest[item_length(rest)..],
-                ["pub", "use", "crate", "::", "compat", rest @ ..] if !module.is_empty() => rest,
                 ["mod", name, ";", rest @ ..] => {
                     self.scan_file(read, &child(name));
                     rest
@@ -221,8 +220,8 @@ fn modules_use_only_the_modules_listed_before_them() {
 
 /// Checks a small crate in which `source` is the module `low::inner`.
 fn violations_in(source: &str) -> Vec<String> {
-    let lib = "//! | `base`, [`low`] | used by `high` |\n//! | `high` | |\n//! | `compat` | |
-        mod base {} pub mod low; mod high { use crate::low::A; } mod compat {} #[cfg(test)] mod testing;
+    let lib = "//! | `base`, [`low`] | used by `high` |\n//! | `high` | |
+        mod base {} pub mod low; mod high { use crate::low::A; } #[cfg(test)] mod testing;
         pub use high::{Exported, deep::{self, Old as New}}; pub use other::Foreign;";
     let files = [("lib.rs", lib), ("low/mod.rs", "mod inner;"), ("low/inner.rs", source)];
     let read = |file: &str| Some(files.iter().find(|(name, _)| *name == file)?.1.to_owned());
@@ -240,7 +239,6 @@ fn every_form_of_path_is_reported() {
         ("use crate::New;", "crate::New", "high"),
         ("use crate::deep::A;", "crate::deep::A", "high"),
         ("use crate::*;", "crate::*", "lib.rs"),
-        ("use crate::compat::A;", "crate::compat::A", "compat"),
         ("struct S { #[cfg(test)] a: u8, b: crate::high::B }", "crate::high::B", "high"),
         ("#[cfg(test)] fn f() { g('{') } use crate::high;", "crate::high", "high"),
     ] {
@@ -256,7 +254,6 @@ fn comments_tests_and_earlier_modules_are_allowed() {
         "#[cfg(test)] mod tests { fn f() {} use crate::high; } #[cfg(test)] mod more;",
         "#[cfg(test)] fn f<A, B>() { crate::high::g() }",
         "use crate::{Foreign, base::high, low::A}; use super::high;",
-        "pub use crate::compat::{A, B};",
     ] {
         assert_eq!(violations_in(source), [""; 0], "{source}");
     }

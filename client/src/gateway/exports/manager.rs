@@ -102,10 +102,9 @@ impl<'a> Manager<'a> {
         Ok(())
     }
 
-    /// Until shutdown, keeps the catalog in line with `more`, `reloads` and the cluster.
+    /// Until shutdown, keeps the catalog in line with `reloads` and the cluster.
     pub(crate) async fn run(
         &mut self,
-        mut more: Option<mpsc::Receiver<ExportConfig>>,
         mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
         mut queries: mpsc::Receiver<Query>,
     ) {
@@ -132,7 +131,6 @@ impl<'a> Manager<'a> {
                     self.finish(done);
                 }
                 Some(query) = queries.recv() => self.answer(query),
-                config = next(&mut more) => self.wanted.add(config),
                 list = next(&mut reloads), if !is_reloading => {
                     is_reloading = true;
                     self.check(Some(list));

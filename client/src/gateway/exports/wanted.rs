@@ -119,13 +119,6 @@ impl<'a> WantedExports<'a> {
         }
     }
 
-    /// Adds an export that reloads do not remove, unless its name is taken.
-    pub(super) fn add(&mut self, config: ExportConfig) {
-        if !self.wanted.contains_key(config.name()) && !self.dormant.contains_key(config.name()) {
-            self.want(config);
-        }
-    }
-
     fn want(&mut self, mut config: ExportConfig) {
         // A client that reconnects to the default export must not be given another volume.
         let is_first =

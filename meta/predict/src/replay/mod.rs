@@ -10,7 +10,6 @@ mod simulation;
 mod strategy;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod text;
 mod workload;
 

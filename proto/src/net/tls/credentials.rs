@@ -255,7 +255,6 @@ impl Credentials {
     }
 
     /// Why peers refuse this process's certificate, if it has expired or is known to be revoked.
-    #[doc(hidden)]
     pub fn defect(&self) -> Option<&'static str> {
         let material = self.material();
         let now = now_seconds();
@@ -273,7 +272,6 @@ impl Credentials {
     }
 
     /// The process's certificate, followed by its intermediate CAs.
-    #[doc(hidden)]
     pub fn chain(&self) -> Vec<Certificate> {
         self.material().chain.clone()
     }
@@ -284,27 +282,23 @@ impl Credentials {
     /// # Errors
     ///
     /// Returns the reason if the chain is malformed, foreign, expired or revoked.
-    #[doc(hidden)]
     pub fn identify(&self, chain: &[bytes::Bytes]) -> Result<Identity, String> {
         let chain: Option<Vec<_>> = chain.iter().map(|der| Certificate::parse(der)).collect();
         self.verify(&chain.ok_or("a certificate is malformed")?)
     }
 
     /// Like [`identify`](Self::identify), for a parsed chain.
-    #[doc(hidden)]
     pub fn verify(&self, chain: &[Certificate]) -> Result<Identity, String> {
         self.material().verifier.verify(chain).map_err(|error| error.to_string())?;
         Ok(Identity::of_certificate(&chain[0].der)?)
     }
 
     /// The certificates in `ca-cert.pem`.
-    #[doc(hidden)]
     pub fn roots(&self) -> Vec<Certificate> {
         self.material().verifier.roots.clone()
     }
 
     /// Notes that the server with this id presents the certificate, which is then revoked when its host is removed.
-    #[doc(hidden)]
     pub fn add_user(&self, id: String) {
         self.state().users.insert(id);
     }
@@ -322,7 +316,6 @@ impl Credentials {
     }
 
     /// Keeps the lists that a trusted CA or one of its intermediates signed, and returns the issuers of the others.
-    #[doc(hidden)]
     pub fn trusted(&self, lists: Revocations) -> (Revocations, Vec<String>) {
         let material = self.material();
         lists.with_authorities(&material.chain[1..]).trusted_by(&material.verifier.roots)
@@ -333,7 +326,6 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if `pem` is malformed.
-    #[doc(hidden)]
     pub fn adopt(&self, pem: &str) -> Result<Revocations, LoadError> {
         let lists = Revocations::parse(pem.as_bytes())
             .map_err(|reason| self.error(format!("the cluster's revocation lists: {reason}")))?;
@@ -343,7 +335,6 @@ impl Credentials {
     }
 
     /// Also caches the cluster's lists in a server's data directory, and enforces those that are already there.
-    #[doc(hidden)]
     pub fn cache_in(&self, directory: &Path) {
         self.lock_received().data_directory = Some(directory.to_owned());
         if let Err(error) = self.enforce(&cache::read(directory)) {

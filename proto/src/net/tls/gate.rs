@@ -14,7 +14,6 @@ use super::{Credentials, verifier::Verifier};
 impl Credentials {
     /// The current configuration for connecting to a gate. It accepts a valid certificate of any role, so the caller
     /// must check the gate's identity before it sends anything.
-    #[doc(hidden)]
     pub fn gate_client_config(&self) -> Arc<ClientConfig> {
         let material = self.material();
         let mut config = ClientConfig::clone(&material.client);

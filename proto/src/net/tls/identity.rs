@@ -110,7 +110,6 @@ impl Identity {
     }
 
     /// Reads the identity from a common name and URI names.
-    #[doc(hidden)]
     pub fn from_uris<'a>(
         name: &str,
         uris: impl Iterator<Item = &'a str>,

@@ -10,13 +10,10 @@ mod credentials;
 mod gate;
 pub mod grpc;
 mod identity;
-#[doc(hidden)]
 pub mod issuer_key;
-#[doc(hidden)]
 pub mod join;
 mod lineage;
 mod material;
-#[doc(hidden)]
 pub mod renewal;
 mod revocations;
 mod stream;
@@ -33,11 +30,9 @@ pub use credentials::{Credentials, Expiry, Mode};
 pub use identity::{Caller, Identity, Role};
 pub use material::{CA_FILE, CRL_FILE, key_pair_files};
 pub use stream::{Stream, Transport};
-#[doc(hidden)]
 pub use subscription::{Subscriber, Subscription};
 
 /// Certificates and revocation lists, for Tidewater's own CA and meta nodes.
-#[doc(hidden)]
 pub mod pki {
     pub use super::{
         certificate::{Certificate, serial_number},
@@ -67,7 +62,6 @@ pub struct LoadError {
 }
 
 /// Whether a process, thread or client has chosen its credentials.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Choice {

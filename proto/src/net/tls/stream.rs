@@ -146,7 +146,6 @@ impl Stream {
     }
 
     /// The peer's certificate, followed by its intermediate CAs. Empty in plaintext.
-    #[doc(hidden)]
     pub fn peer_chain(&self) -> &[Certificate] {
         match &self.trust {
             Trust::Certified(peer) => &peer.chain,

@@ -73,7 +73,6 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if an endpoint is malformed, or the thread cannot be started.
-    #[doc(hidden)]
     pub fn subscribe(
         &self,
         endpoints: &[String],

@@ -17,7 +17,7 @@ fn a_corrupt_block_is_never_returned_and_stays_corrupt_when_its_chunk_moves() {
     world.device.flip("slots", CHUNK_BYTES + 100, 3);
     let corrupt = |store: &mut ShardStore, len: u64| {
         let extent = Extent::new(0, len, SEGMENT).expect("valid");
-        assert!(store.read(ReplicaId(1), extent, false, 5).is_none());
+        assert!(store.reader().read(ReplicaId(1), extent, false, 5).is_none());
         let out = completions(store);
         matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }])
     };
@@ -80,7 +80,14 @@ fn repair(
 ) -> RepairOutcome {
     let extent = Extent::new(0, blocks * BLOCK_BYTES, SEGMENT).expect("valid");
     let image = Payload::new(extent, bytes.to_vec().into());
-    store.repair_blocks(ReplicaId(1), extent, image, of, 8);
+    store.destaging.repair_blocks(
+        &store.contents,
+        &mut store.reads,
+        (ReplicaId(1), extent),
+        image,
+        of,
+        8,
+    );
     match &completions(store)[..] {
         [Completion::Mended { tag: 8, outcome }] => outcome.clone(),
         other => panic!("{other:?}"),
@@ -138,7 +145,7 @@ fn a_block_merged_while_corrupt_is_repaired_from_an_image_of_the_same_change() {
     for op in [write(64, 2), Op::Poll, COMMIT] {
         driver.step(&op);
     }
-    let last = driver.store.last_change(ReplicaId(1), 0).expect("it was written");
+    let last = driver.store.contents.last_change(ReplicaId(1), 0).expect("it was written");
     let older = Some(Sequence(last.0 - 1));
     for of in [None, older] {
         assert_eq!(
@@ -170,14 +177,18 @@ fn a_block_repaired_with_newer_data_is_not_overwritten_by_older_sectors() {
         driver.step(&op);
     }
     let extent = Extent::new(0, BLOCK_BYTES, SEGMENT).expect("valid");
-    assert!(driver.store.read(ReplicaId(1), extent, true, 5).is_none(), "it is on the device");
+    assert!(
+        driver.store.reader().read(ReplicaId(1), extent, true, 5).is_none(),
+        "it is on the device"
+    );
     driver.step(&COMMIT);
     let mut right = vec![1; BLOCK_BYTES as usize];
     right[512..1536].fill(4);
-    let last = driver.store.last_change(ReplicaId(1), 0);
-    driver.store.repair_blocks(
-        ReplicaId(1),
-        extent,
+    let last = driver.store.contents.last_change(ReplicaId(1), 0);
+    driver.store.destaging.repair_blocks(
+        &driver.store.contents,
+        &mut driver.store.reads,
+        (ReplicaId(1), extent),
         Payload::new(extent, right.clone().into()),
         last,
         8,
@@ -203,10 +214,10 @@ fn the_scrub_visits_every_stored_chunk_once_per_pass() {
         driver.step(&op);
     }
     let mut seen = Vec::new();
-    while let Some(next) = driver.store.chunk_after(seen.last().copied()) {
+    while let Some(next) = driver.store.contents.chunk_after(seen.last().copied()) {
         seen.push(next);
     }
-    let table = driver.store.chunk_table(ReplicaId(1));
+    let table = driver.store.contents.chunk_table(ReplicaId(1));
     assert!(table.len() > 1, "{table:?}");
     let all: Vec<_> = table.into_iter().map(|(chunk, _)| (ReplicaId(1), chunk)).collect();
     assert_eq!(seen, all);
@@ -229,7 +240,7 @@ fn moved_while_reads_fail(count: u32) -> Option<u8> {
     world.device.fail_reads(0);
     assert_eq!(driver.destaged, 2);
     let extent = Extent::new(0, BLOCK_BYTES, SEGMENT).expect("valid");
-    assert!(driver.store.read(ReplicaId(1), extent, false, 5).is_none());
+    assert!(driver.store.reader().read(ReplicaId(1), extent, false, 5).is_none());
     match &completions(&mut driver.store)[..] {
         [Completion::Read { tag: 5, result: Ok(found) }] => found.data.first().copied(),
         [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }] => None,
@@ -337,7 +348,7 @@ fn an_entry_revived_by_corruption_does_not_take_the_slot_of_another_replica() {
         driver.step(&op);
     }
     assert_eq!(
-        (driver.store.accounts.reserved_slots(), driver.store.devices()[0].room().0),
+        (driver.store.accounts.reserved_slots(), driver.store.contents.devices()[0].room().0),
         (1, 255)
     );
     drop(driver);

@@ -58,7 +58,7 @@ fn held_replica_is_recovered_although_others_fill_the_journal() {
         let is_sick = (0..3).any(|_| watchdog.tick(std::time::Duration::from_secs(10)));
         assert_eq!(is_sick, !has_log);
 
-        assert!(driver.store.has_left(ReplicaId(1)) && !driver.store.is_destaging());
+        assert!(driver.store.has_left(ReplicaId(1)) && !driver.store.destaging.is_running());
         driver.store.release_held(|_| true);
         driver.poll();
         assert!(!driver.store.has_left(ReplicaId(1)));

@@ -138,5 +138,5 @@ fn a_tail_that_was_appended_again_before_each_crash_does_not_fill_the_ring() {
         driver.freeze();
         driver.poll();
     }
-    assert!(driver.store.room(), "the ring is stuck");
+    assert!(driver.store.backpressure().room(), "the ring is stuck");
 }
