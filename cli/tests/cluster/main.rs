@@ -19,6 +19,7 @@ mod deposed;
 mod direct_reads;
 mod disk_images;
 mod disks;
+mod divergence;
 mod durability;
 mod encryption;
 mod erasure;

@@ -370,6 +370,16 @@ findings! {
                  network between them. If they have moved, set their addresses. If most are lost, restore the \
                  metadata.",
     }
+    /// Meta nodes have different metadata at the same log index, because of corruption or a bug.
+    MetaStateDiverged = "META_STATE_DIVERGED" {
+        severity: Warning,
+        subject: MetaNode,
+        source: Check(checks::meta_nodes::diverged),
+        remedy: "Replace the node, and keep its directory for a bug report. If the leader is named, first run \
+                 `cluster transfer-leader` to a node of the majority, because a new node may copy the leader's state. \
+                 Without a majority, start the nodes that are down, or choose a leader and replace the nodes that \
+                 differ from it.",
+    }
     /// The predictor's fast loop failed and restarted in the last hour.
     MonitorFailed = "MONITOR_FAILED" {
         severity: Warning,

@@ -13,6 +13,7 @@ use crate::{
     health::{
         detector::{Detector, Millis},
         processes::Reporter,
+        state_hashes::HashComparisons,
     },
     raft::links::Link,
     state::State,
@@ -32,6 +33,7 @@ pub(crate) struct Observations {
     pub(crate) leader_health: rpc::ProcessHealth,
     /// The other meta nodes.
     pub(crate) peers: BTreeMap<MetaId, ProbeResult>,
+    pub(crate) state_hashes: HashComparisons,
     pub(crate) meta_paths: MetaPathFaults,
     /// The heartbeats of chunkservers and clients, and the probes between them.
     pub(crate) detector: Detector,

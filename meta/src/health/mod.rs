@@ -19,5 +19,6 @@ pub(crate) mod sides;
 pub(crate) mod slowness;
 pub(crate) mod space;
 pub(crate) mod standbys;
+pub(crate) mod state_hashes;
 pub(crate) mod succession;
 mod templates;

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use super::{
     LogId, StoredMembership,
     feed::Feed,
+    hash_history::HashHistory,
     subscribers::{Subscribers, Topic},
 };
 use crate::state::{State, Touched, table::Change};
@@ -17,6 +18,7 @@ use crate::state::{State, Touched, table::Change};
 pub(crate) struct View {
     pub(crate) state: State,
     pub(crate) feed: Feed,
+    pub(crate) hashes: HashHistory,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
     pub(crate) subscribers: Subscribers,
@@ -42,7 +44,10 @@ impl View {
         let touched = self.state.drain_touched();
         self.wake_watches(&touched);
         self.feed.push(Revision(log_id.index), touched);
-        self.state.drain_changes()
+        // The hash covers a change only after it has been drained.
+        let changes = self.state.drain_changes();
+        self.hashes.push(Revision(log_id.index), self.state.hash());
+        changes
     }
 
     /// Must cover every row whose change a watch reports.

@@ -4,6 +4,7 @@ pub(crate) mod acknowledged;
 pub(crate) mod backup;
 pub(crate) mod disk;
 pub(crate) mod feed;
+pub(crate) mod hash_history;
 pub(crate) mod image;
 pub(crate) mod links;
 pub(crate) mod live;

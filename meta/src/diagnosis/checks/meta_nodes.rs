@@ -21,6 +21,31 @@ pub(crate) fn hung_disks(_: &State, observed: &Observations) -> Vec<Problem> {
     problems.collect()
 }
 
+/// Names the nodes whose state differs from the majority's, or every compared node if no state has a majority.
+pub(crate) fn diverged(_: &State, observed: &Observations) -> Vec<Problem> {
+    let hashes = &observed.state_hashes;
+    let leader = observed.leader;
+    let mut leader_side = vec![leader];
+    leader_side.extend(hashes.with_difference(0));
+    let differing: Vec<_> = hashes.differing().map(|(id, _)| id).collect();
+    let (nodes, conclusion) = match hashes.majority() {
+        Some(0) => (differing, "most meta nodes agree with the leader".to_owned()),
+        // Any further follower may only have reported another index, so the next leader judges it.
+        Some(difference) => {
+            let majority: Vec<_> =
+                hashes.with_difference(difference).map(|id| id.to_string()).collect();
+            (leader_side, format!("most meta nodes agree with {}", majority.join(", ")))
+        }
+        None => ([leader_side, differing].concat(), "no state has a majority".to_owned()),
+    };
+    let places: Vec<_> =
+        hashes.differing().map(|(id, index)| format!("{id} at log index {}", index.0)).collect();
+    let places = places.join(" and ");
+    let message =
+        format!("the state of the leader {leader} differs from that of {places}; {conclusion}");
+    nodes.iter().map(|id| (id.to_string(), message.clone())).collect()
+}
+
 /// Describes a node whose Raft log lacks entries that the node has acknowledged.
 pub(crate) fn stale(node: u64) -> Problem {
     let message = "its data directory is empty or an older copy, so it may have forgotten a vote; mount the right \

@@ -15,11 +15,14 @@ use super::{
 };
 use crate::{
     diagnosis::{
-        Finding, Findings, Observations, Source,
+        Finding, Findings, Observations, Problem, Source,
         observations::MetaPathFaults,
         warnings::{self, Raised},
     },
-    health::detector::{Detector, Heartbeat},
+    health::{
+        detector::{Detector, Heartbeat},
+        state_hashes::{HashComparison, HashComparisons},
+    },
     schedule::{fleet, rebalance},
     state::{
         State,
@@ -213,6 +216,7 @@ fn observations(health: &rpc::ProcessHealth) -> Observations {
         leader: MetaId(1),
         leader_health: health.clone(),
         peers: [(MetaId(2), Ok(health.clone()))].into(),
+        state_hashes: HashComparisons::default(),
         meta_paths: MetaPathFaults::default(),
         detector,
         refused_directories: Vec::new(),
@@ -280,6 +284,39 @@ fn down_meta_node_is_raised_but_omitted_from_the_warnings_service() {
     let raised = run_checks(&observed);
     assert_eq!(raised.keys().collect::<Vec<_>>(), [&Finding::MetaNodeDown]);
     assert_eq!(warnings::listed(&raised), []);
+}
+
+/// The findings if m2, m3 and so on have these differences from the leader's hash, at log indices 12, 13 and so on.
+fn diverged(differences: &[u64]) -> Vec<Problem> {
+    let mut observed = observations(&rpc::ProcessHealth::default());
+    let poll = (2..).zip(differences).map(|(id, &difference)| {
+        (MetaId(id), Some(HashComparison { index: Revision(10 + id), difference }))
+    });
+    observed.state_hashes.update(poll.collect());
+    super::meta_nodes::diverged(&State::default(), &observed)
+}
+
+#[test]
+fn differing_state_hashes_name_the_nodes_outside_the_majority() {
+    for (differences, expected) in [
+        (&[][..], ""),
+        (&[0, 0], ""),
+        (&[0, 7], "m3"),
+        (&[7, 7], "m1"),
+        (&[7], "m1 m2"),
+        (&[7, 8], "m1 m2 m3"),
+        (&[7, 0, 8, 0], "m2 m4"),
+        (&[7, 0, 7, 7], "m1 m3"),
+        (&[7, 8, 7, 7], "m1"),
+    ] {
+        let subjects: Vec<_> = diverged(differences).into_iter().map(|(node, _)| node).collect();
+        assert_eq!(subjects.join(" "), expected, "{differences:?}");
+    }
+    assert_eq!(
+        diverged(&[7, 7])[0].1,
+        "the state of the leader m1 differs from that of m2 at log index 12 and m3 at log index 13; \
+         most meta nodes agree with m2, m3"
+    );
 }
 
 #[test]

@@ -124,6 +124,7 @@ impl Reviewer {
             leader: MetaId(self.consensus.id),
             leader_health: self.consensus.disk.health(),
             peers: self.probed.results(),
+            state_hashes: self.probed.hashes(),
             meta_paths: self.probed.paths.faults(&self.consensus),
             detector,
             refused_directories,

@@ -11,7 +11,13 @@ use tidewater_proto::{
 };
 
 use super::meta_paths::MetaPaths;
-use crate::{consensus::Consensus, diagnosis::observations::ProbeResult, sync::lock};
+use crate::{
+    consensus::Consensus,
+    diagnosis::observations::ProbeResult,
+    health::state_hashes::{HashComparison, HashComparisons, HashPoll},
+    raft::live::View,
+    sync::lock,
+};
 
 /// Below the three seconds for which a client waits for the leader's answer.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -23,12 +29,18 @@ const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct Probed {
     /// The latest answer of each other meta node.
     answers: Mutex<BTreeMap<MetaId, ProbeResult>>,
+    hashes: Mutex<HashComparisons>,
     pub(crate) paths: MetaPaths,
 }
 
 impl Probed {
     pub(super) fn clear(&self) {
         lock(&self.answers).clear();
+        *lock(&self.hashes) = HashComparisons::default();
+    }
+
+    pub(super) fn hashes(&self) -> HashComparisons {
+        lock(&self.hashes).clone()
     }
 
     pub(super) fn results(&self) -> BTreeMap<MetaId, ProbeResult> {
@@ -59,7 +71,7 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
             // The renewal of either node's certificate closes their connections.
             let asked = status(&address).or_else(|_| status(&address));
             let answer = match tokio::time::timeout(limit, Box::pin(asked)).await {
-                Ok(Ok(status)) if status.node == id => Ok(status.health.unwrap_or_default()),
+                Ok(Ok(status)) if status.node == id => Ok(status),
                 Ok(Ok(other)) => Err(format!("a different meta node (m{}) responded", other.node)),
                 Ok(Err(error)) => Err(format!("no response: {error}")),
                 Err(_) => Err("no response: timed out".to_owned()),
@@ -70,8 +82,23 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
             )
         });
     }
-    let answers = join_all(probes).await.into_iter().collect();
-    *lock(&probed.answers) = answers;
+    let replies = join_all(probes).await;
+    let poll = compare_hashes(&consensus.view(), &replies);
+    lock(&probed.hashes).update(poll);
+    let answers = replies
+        .into_iter()
+        .map(|(id, reply)| (id, reply.map(|status| status.health.unwrap_or_default())));
+    *lock(&probed.answers) = answers.collect();
+}
+
+/// Skips a node of another cluster, which may have taken over a member's address and id.
+fn compare_hashes(view: &View, replies: &[(MetaId, Result<rpc::StatusReply, String>)]) -> HashPoll {
+    let cluster = view.state.cluster().map(|row| &row.uuid);
+    let statuses = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref().ok()?)));
+    statuses
+        .filter(|(_, status)| Some(&status.cluster) == cluster)
+        .map(|(id, status)| (id, HashComparison::new(&view.hashes, status)))
+        .collect()
 }
 
 /// Makes one attempt, so that a refused connection is reported at once.
