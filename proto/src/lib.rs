@@ -17,9 +17,12 @@
 //! | [`reason`] | the reason codes of refusals |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
 //! | [`aligned`] | pooled buffers for direct I/O |
+//! | [`atomic_file`] | atomic replacement of small files |
+//! | [`mount_table`] | the kernel's mount tables |
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
 
 pub mod aligned;
+pub mod atomic_file;
 pub mod background;
 pub mod checksum;
 pub mod coded;
@@ -35,6 +38,7 @@ pub mod inherited;
 pub mod limits;
 pub mod lineage;
 pub mod locations;
+pub mod mount_table;
 pub mod net;
 pub mod numeric;
 pub mod protection;

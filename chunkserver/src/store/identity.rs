@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs::{File, OpenOptions},
-    io::{self, Write as _},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -15,7 +15,10 @@ use rustix::{
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
-use tidewater_proto::ids::ServerId;
+use tidewater_proto::{
+    atomic_file::{self, Options},
+    ids::ServerId,
+};
 
 use super::Ballast;
 
@@ -133,15 +136,10 @@ pub(crate) fn replace_file(
     value: &impl Serialize,
 ) -> Result<(), IdentityError> {
     let path = dir.join(name);
-    let temporary = dir.join(format!("{name}.new"));
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(value)?)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(|source| IdentityError::Io { path: path.clone(), source })
+    serde_json::to_vec_pretty(value)
+        .map_err(io::Error::from)
+        .and_then(|json| atomic_file::replace(&path, json, Options::default()))
+        .map_err(|source| IdentityError::Io { path, source })
 }
 
 /// Locks device directories. A copied data directory may name its original's devices, and recovery would

@@ -124,7 +124,7 @@ pub fn sniff(mut input: impl Read) -> io::Result<(bool, impl Read)> {
     if let Some(error) = str::from_utf8(&plain).err().filter(|error| error.error_len().is_none()) {
         plain.truncate(error.valid_up_to());
     }
-    Ok((find_format(&text::decode(plain)?).is_some(), Cursor::new(prefix).chain(input)))
+    Ok((find_format(&text::decode(plain)).is_some(), Cursor::new(prefix).chain(input)))
 }
 
 /// Reads a trace. The requests are in time order, starting at 0.

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     fs::{self, File},
-    io::{Read as _, Write as _},
+    io::Read as _,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
     time::Duration,
@@ -21,10 +21,11 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::{
+    atomic_file::{self, Options, Temporary},
     rpc,
     tls::{
         CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
-        pki::{self, BACKDATE_SECONDS, Line, Revocations, Terms, hex},
+        pki::{self, BACKDATE_SECONDS, Line, Revocations, Terms},
         renewal::CertificateFile,
     },
 };
@@ -102,21 +103,18 @@ fn lock(directory: &Path) -> Result<File, Failure> {
 /// not lock out the service that reads it.
 fn write(path: &Path, contents: &str, mode: u32) -> Result<(), Failure> {
     let directory = path.parent().expect("a file in a directory");
-    let written = (|| {
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    let prepare = &|file: &File| {
         let old = fs::metadata(path).ok();
         if let Some(old) = &old {
-            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            fchown(file, Some(old.uid()), Some(old.gid()))?;
         }
         let mode = old.map_or(mode, |old| old.mode() & 0o770 | mode & 0o007);
-        file.as_file().set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(contents.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(directory)?.sync_all()
-    })();
-    written.map_err(|error| unusable(path, error))
+        file.set_permissions(fs::Permissions::from_mode(mode))
+    };
+    let options = Options { temporary: Temporary::Random, mode: PRIVATE, prepare, sync: true };
+    fs::create_dir_all(directory)
+        .and_then(|()| atomic_file::replace(path, contents, options))
+        .map_err(|error| unusable(path, error))
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
@@ -203,7 +201,7 @@ fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
         true => "expired",
         false => "valid",
     };
-    let serial = hex(&certificate.serial);
+    let serial = hex::encode(&certificate.serial);
     let expires = chain::date(certificate.until);
     let line = certificate.line().to_string();
     Certificate { name, role, volumes, programs, serial, line, expires, state, published: None }
@@ -216,7 +214,7 @@ fn describe_unrecorded(serial: &[u8]) -> Certificate {
         role: "unknown",
         volumes: Vec::new(),
         programs: Vec::new(),
-        serial: hex(serial),
+        serial: hex::encode(serial),
         line: String::new(),
         expires: String::new(),
         state: "revoked",
@@ -253,7 +251,7 @@ impl Authority {
     /// Creates a CA with an empty revocation list.
     pub fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
         // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
-        let name = format!("{CA_NAME} {}", hex(&rand::random::<[u8; 6]>()));
+        let name = format!("{CA_NAME} {}", hex::encode(rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, i64::MAX)?;
         // The one intermediate CA is the cluster's issuer.
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
@@ -442,7 +440,7 @@ impl Authority {
     }
 
     fn record(&self, certificate: &pki::Certificate) -> Result<(), Failure> {
-        let name = format!("{}.pem", hex(&certificate.serial));
+        let name = format!("{}.pem", hex::encode(&certificate.serial));
         write(&self.directory.join(ISSUED).join(name), &certificate.pem(), PUBLIC)
     }
 
@@ -461,7 +459,9 @@ impl Authority {
         let mut selected = self.list()?;
         match selection {
             Selection::Name(name) => selected.retain(|listed| listed.name == *name),
-            Selection::Serial(serial) => selected.retain(|listed| listed.serial == hex(serial)),
+            Selection::Serial(serial) => {
+                selected.retain(|listed| listed.serial == hex::encode(serial))
+            }
             Selection::File(path) => {
                 selected = vec![describe(&read_certificates(path)?[0], &self.revoked()?)];
             }

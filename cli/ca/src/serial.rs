@@ -4,7 +4,7 @@ use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::pki::serial_number;
 
 /// RFC 5280 allows 20 bytes, and some CAs exceed that.
-const DIGITS_MAX: usize = 128;
+const BYTES_MAX: usize = 64;
 
 /// Reads a serial number as `cert list`, openssl or certtool prints it.
 pub fn parse(text: &str) -> Result<Vec<u8>, Failure> {
@@ -12,21 +12,20 @@ pub fn parse(text: &str) -> Result<Vec<u8>, Failure> {
     let number = lower.strip_prefix("serial=").unwrap_or(&lower);
     // `openssl x509 -text` prints a small number as `4096 (0x1000)`.
     let number = number.strip_suffix(')').and_then(|n| n.split_once('(')).map_or(number, |n| n.1);
-    let digits = number.strip_prefix("0x").unwrap_or(number).chars().map(|c| c.to_digit(16));
-    let digits = digits.collect::<Option<Vec<_>>>().filter(|d| (1..=DIGITS_MAX).contains(&d.len()));
-    let digits = digits.ok_or_else(|| {
+    let digits = number.strip_prefix("0x").unwrap_or(number);
+    let padding = "0".repeat(digits.len() % 2);
+    let bytes = hex::decode(padding + digits).ok();
+    let bytes = bytes.filter(|bytes| (1..=BYTES_MAX).contains(&bytes.len())).ok_or_else(|| {
         Failure::new(Code::Usage, format!("invalid serial number {text:?}")).hint(
             "give hexadecimal digits, as `openssl x509 -noout -serial` prints them, or use --cert",
         )
     })?;
-    let byte = |pair: &[u32]| pair.iter().fold(0_u32, |byte, digit| byte * 16 + digit) as u8;
-    Ok(serial_number(&digits.rchunks(2).rev().map(byte).collect::<Vec<_>>()))
+    Ok(serial_number(&bytes))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidewater_proto::tls::pki::hex;
 
     use super::*;
 
@@ -45,7 +44,7 @@ mod tests {
     proptest! {
         #[test]
         fn printed_serial_round_trips(bytes in prop::collection::vec(any::<u8>(), 1..24)) {
-            prop_assert_eq!(parse(&hex(&bytes)).ok(), Some(serial_number(&bytes)));
+            prop_assert_eq!(parse(&hex::encode(&bytes)).ok(), Some(serial_number(&bytes)));
         }
     }
 }

@@ -3,13 +3,14 @@
 use std::{
     fmt::Display,
     fs::{self, File},
-    io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown},
+    io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, fchown},
     path::Path,
     process::Command,
 };
 
 use tidewater_base::failure::{Code, Failure};
+use tidewater_proto::atomic_file::{self, Options};
 
 pub(super) const PUBLIC: u32 = 0o644;
 pub(super) const PRIVATE: u32 = 0o600;
@@ -71,34 +72,24 @@ pub(super) fn create_private(path: &Path, owner: Option<&Account>) -> Result<(),
     restricted.map_err(|error| failed("prepare", path, error))
 }
 
-/// Replaces a file atomically and durably. Without an `owner`, an existing file keeps its own.
+/// Replaces a file atomically and durably. Without an `owner`, an existing file keeps its owner.
 ///
-/// The temporary file has a fixed name, so a repeated join removes what a killed one left.
+/// The temporary file has a fixed name, so the next join removes the leftover of a killed join.
 pub(super) fn write(
     path: &Path,
     contents: &str,
     mode: u32,
     owner: Option<&Account>,
 ) -> Result<(), Failure> {
-    let temporary = path.with_added_extension("new");
     let previous = fs::metadata(path).ok().map(|old| (old.uid(), old.gid()));
-    let written = (|| {
-        fs::remove_file(&temporary).ok();
-        let mut file =
-            File::options().write(true).create_new(true).mode(PRIVATE).open(&temporary)?;
+    let prepare = &|file: &File| {
         if let Some((uid, gid)) = owner.map(|owner| (owner.uid, owner.gid)).or(previous) {
-            fchown(&file, Some(uid), Some(gid))?;
+            fchown(file, Some(uid), Some(gid))?;
         }
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(contents.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        sync_parent(path)
-    })();
-    written.map_err(|error| {
-        fs::remove_file(&temporary).ok();
-        failed("write", path, error)
-    })
+        file.set_permissions(fs::Permissions::from_mode(mode))
+    };
+    atomic_file::replace(path, contents, Options { mode: PRIVATE, prepare, ..Options::default() })
+        .map_err(|error| failed("write", path, error))
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -6,7 +6,7 @@ use rustix::{
     mount::{MountPropagationFlags, UnmountFlags},
     process::Signal,
 };
-use tidewater_proto::rpc;
+use tidewater_proto::{mount_table, rpc};
 
 use super::{
     Cluster, ClusterError, binary,
@@ -91,12 +91,12 @@ impl Companion {
 pub fn isolate_mounts(directory: &Path) -> io::Result<()> {
     tidewater_mount::unshare_mounts()?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    let table = fs::read_to_string("/proc/thread-self/mounts")?;
     let parent = directory.parent().unwrap_or(directory);
-    for line in table.lines().rev() {
-        let [source, point, kind, ..] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
-        let is_temporary = source.starts_with("/dev/loop") || kind.starts_with("fuse");
-        if is_temporary && Path::new(point).starts_with(parent) && !directory.starts_with(point) {
+    for mount in mount_table::of_thread()?.iter().rev() {
+        let point = &mount.mount_point;
+        let source = mount.mount_source.as_deref().unwrap_or_default();
+        let is_temporary = source.starts_with("/dev/loop") || mount.fs_type.starts_with("fuse");
+        if is_temporary && point.starts_with(parent) && !directory.starts_with(point) {
             // The mount may have gone with one above it.
             let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
         }

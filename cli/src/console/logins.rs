@@ -85,7 +85,7 @@ impl Logins {
         let expires = SystemTime::now() + Duration::from_millis(lifetime_ms);
         let login = Login { user, expires, key, certificate };
 
-        let token = pki::hex(&rand::random::<[u8; 32]>());
+        let token = hex::encode(rand::random::<[u8; 32]>());
         let mut logins = self.lock();
         if logins.len() >= LOGINS_MAX {
             let first = logins.values().map(|login| login.expires).min();

@@ -65,8 +65,8 @@ impl Mount {
     pub fn is_read_only_at(&self, path: &Path) -> Result<Option<bool>> {
         let Some(row) = mounted(path)? else { return Ok(None) };
         if self.directory.is_some() {
-            let is_read_only = row.options.split(',').any(|option| option == "ro");
-            return Ok(self.is_on(Some(&row.device)).then_some(is_read_only));
+            let is_read_only = row.mount_options.contains_key("ro");
+            return Ok(self.is_on(Some(&row.majmin)).then_some(is_read_only));
         }
         let number = |path: &Path| {
             let found = path.metadata().ok().filter(|found| found.file_type().is_block_device());

@@ -12,8 +12,10 @@ const FAILED_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
 impl Mount {
     pub(crate) fn is_marked_failed(&self) -> bool {
         let row = self.directory.as_ref().and_then(|directory| mounted(directory).ok()?);
-        let row = row.filter(|row| !self.read_only && self.is_on(Some(&row.device)));
-        row.is_some_and(|row| row.shared_options.split(',').any(|o| FAILED_OPTIONS.contains(&o)))
+        let row = row.filter(|row| !self.read_only && self.is_on(Some(&row.majmin)));
+        row.is_some_and(|row| {
+            FAILED_OPTIONS.iter().any(|&name| row.super_options.contains_key(name))
+        })
     }
 
     /// Whether the file system, which is mounted or bound at `path`, has become read-only or has shut down.

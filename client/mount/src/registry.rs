@@ -14,6 +14,7 @@ use std::{
 
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
+use tidewater_proto::atomic_file::{self, Options, Temporary};
 
 use crate::{link, request::Holder, target::Target};
 
@@ -242,9 +243,8 @@ impl Entry {
 
     /// Replaces a file atomically.
     pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
-        let temporary = self.path(&format!("{name}.{}", std::process::id()));
-        fs::write(&temporary, contents)?;
-        fs::rename(temporary, self.path(name))
+        let options = Options { temporary: Temporary::Random, sync: false, ..Options::default() };
+        atomic_file::replace(&self.path(name), contents, options)
     }
 
     pub(crate) fn record(&self) -> io::Result<Record> {

@@ -1,15 +1,15 @@
 //! Mounts a served volume. This runs in a helper process, never in the one that serves.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
-    os::unix::{ffi::OsStringExt as _, fs::MetadataExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};
+use tidewater_proto::mount_table::{self, MountInfo};
 
 use crate::{
     error::{Context as _, Error, Result, step},
@@ -192,44 +192,13 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     if output.status.success() { Ok(()) } else { Err(Error::Tool { name, stderr }) }
 }
 
-/// A row of the mount table.
-pub(crate) struct Mounted {
-    /// The `major:minor` number of the device.
-    pub(crate) device: String,
-    /// The comma-separated options of this mount.
-    pub(crate) options: String,
-    /// The options of the file system, which all its mounts share.
-    pub(crate) shared_options: String,
-}
-
 /// The `major:minor` number of the device that is mounted at `directory`.
 pub(crate) fn mounted_device(directory: &Path) -> Result<Option<String>> {
-    Ok(mounted(directory)?.map(|row| row.device))
+    Ok(mounted(directory)?.map(|row| row.majmin))
 }
 
 /// The topmost mount at `directory`. Reads only the mount table, because the file system may be dead.
-pub(crate) fn mounted(directory: &Path) -> Result<Option<Mounted>> {
-    let table = fs::read("/proc/thread-self/mountinfo").context("read the mount table")?;
-    let found = table.split(|&byte| byte == b'\n').rev().find_map(|line| {
-        let fields: Vec<_> = line.split(|&byte| byte == b' ').collect();
-        let text = |index: usize| String::from_utf8_lossy(fields[index]).into_owned();
-        (fields.len() > 5 && unescape(fields[4]) == directory).then(|| Mounted {
-            device: text(2),
-            options: text(5),
-            shared_options: text(fields.len() - 1),
-        })
-    });
-    Ok(found)
-}
-
-/// Decodes the octal escapes of the mount table.
-fn unescape(mut field: &[u8]) -> PathBuf {
-    let mut bytes = Vec::new();
-    while let Some((&first, rest)) = field.split_first() {
-        let digits = rest.get(..3).filter(|_| first == b'\\').and_then(|d| str::from_utf8(d).ok());
-        let escaped = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        bytes.push(escaped.unwrap_or(first));
-        field = if escaped.is_some() { &rest[3..] } else { rest };
-    }
-    OsString::from_vec(bytes).into()
+pub(crate) fn mounted(directory: &Path) -> Result<Option<MountInfo>> {
+    let table = mount_table::of_thread().context("read the mount table")?;
+    Ok(table.into_iter().rfind(|row| row.mount_point == directory))
 }

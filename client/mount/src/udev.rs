@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use tidewater_proto::atomic_file::{self, Options};
+
 const RULES: &str = include_str!("../../../packaging/udev/59-tidewater.rules");
 const FILE_NAME: &str = "59-tidewater.rules";
 /// Exists if the host has udev.
@@ -32,11 +34,9 @@ pub(crate) fn install_rules() -> io::Result<()> {
     if DIRECTORIES.into_iter().find_map(read).as_deref() == Some(RULES) {
         return Ok(());
     }
-    // udev must not load a partial file.
+    // udev must not load a partial file. It ignores the temporary file, whose name does not end in `.rules`.
     let path = Path::new(RUNTIME_DIRECTORY).join(FILE_NAME);
-    let partial = path.with_extension("partial");
-    fs::write(&partial, RULES)?;
-    fs::rename(partial, path)?;
+    atomic_file::replace(&path, RULES, Options { sync: false, ..Options::default() })?;
     thread::sleep(RELOAD_PERIOD);
     Ok(())
 }

@@ -91,15 +91,10 @@ mod tests {
 
     use super::*;
 
-    fn bytes(hex: &str) -> Vec<u8> {
-        let pair = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        (0..hex.len()).step_by(2).map(pair).collect()
-    }
-
     /// Vectors 10 to 14 of IEEE 1619-2007: the sector number, and the start of the ciphertext.
     #[test]
     fn the_published_vectors_match() {
-        let key = |hex| <[u8; 32]>::try_from(bytes(hex)).unwrap();
+        let key = |digits| <[u8; 32]>::try_from(hex::decode(digits).unwrap()).unwrap();
         let xts = Xts::new(
             &key("2718281828459045235360287471352662497757247093699959574966967627"),
             &key("3141592653589793238462643383279502884197169399375105820974944592"),
@@ -113,11 +108,11 @@ mod tests {
             (0xff_ffff_ffff, "64497e5a831e4a932c09be3e5393376d"),
         ] {
             let stored = xts.encrypt(sector * SECTOR_BYTES, &plain);
-            assert!(stored.starts_with(&bytes(start)), "sector {sector:x}");
+            assert!(stored.starts_with(&hex::decode(start).unwrap()), "sector {sector:x}");
             assert_eq!(xts.decrypt(sector * SECTOR_BYTES, &stored), plain);
         }
         let stored = xts.encrypt(0xff * SECTOR_BYTES, &plain);
-        assert!(stored.ends_with(&bytes("c4f36ffda9fcea70b9c6e693e148c151")));
+        assert!(stored.ends_with(&hex::decode("c4f36ffda9fcea70b9c6e693e148c151").unwrap()));
     }
 
     proptest! {

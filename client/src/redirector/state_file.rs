@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, fs, io, net::SocketAddr, path::Path};
 
-use tokio::io::AsyncWriteExt as _;
+use tidewater_proto::atomic_file::{self, Options};
+use tokio::task::spawn_blocking;
 
 const REQUIRES_TLS: &str = "requires-tls";
 
@@ -26,11 +27,7 @@ impl Saved {
         let marker = self.requires_tls.then(|| format!("{REQUIRES_TLS}\n"));
         let gates = self.gates.iter().map(|gate| format!("{gate}\n"));
         let text: String = marker.into_iter().chain(gates).collect();
-        let staged = path.with_added_extension("new");
-        let mut file = tokio::fs::File::create(&staged).await?;
-        file.write_all(text.as_bytes()).await?;
-        file.flush().await?;
-        file.sync_all().await?;
-        tokio::fs::rename(staged, path).await
+        let path = path.to_owned();
+        spawn_blocking(move || atomic_file::replace(&path, text, Options::default())).await?
     }
 }

@@ -42,6 +42,7 @@ use rustix::{
     io::Errno,
     mount::{UnmountFlags, unmount},
 };
+use tidewater_proto::mount_table;
 
 pub use class::Class;
 use deferred::{Held, Outcome};
@@ -267,13 +268,12 @@ impl Drop for FaultyDisk {
 
 /// Unmounts the disks of owners that are gone.
 fn sweep() -> io::Result<()> {
-    for line in fs::read_to_string("/proc/self/mounts")?.lines() {
-        let mut words = line.split(' ');
-        let (Some(source), Some(mountpoint)) = (words.next(), words.next()) else { continue };
+    for mount in mount_table::of_thread()? {
+        let source = mount.mount_source.unwrap_or_default();
         let owner = source.strip_prefix(SOURCE).and_then(|owner| owner.parse::<u32>().ok());
         let is_gone = |owner: u32| !Path::new("/proc").join(owner.to_string()).exists();
         if owner.is_some_and(is_gone) {
-            match unmount(mountpoint, UnmountFlags::DETACH) {
+            match unmount(&mount.mount_point, UnmountFlags::DETACH) {
                 // Another process swept it.
                 Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),

@@ -14,6 +14,7 @@ use std::{
 
 use rustix::net::sockopt::set_socket_linger;
 use tidewater_launcher::wait_until;
+use tidewater_proto::atomic_file::{self, Options};
 
 use crate::net::Place;
 
@@ -111,9 +112,8 @@ impl Clocks {
     pub(crate) fn set(&self, place: Place, clock: Clock) -> io::Result<()> {
         let Some(path) = self.files.get(&place) else { return Ok(()) };
         // Replace the file atomically, because the library may read it at any time.
-        let fresh = path.with_extension("new");
-        fs::write(&fresh, format!("{clock}\n"))?;
-        fs::rename(fresh, path)
+        let options = Options { sync: false, ..Options::default() };
+        atomic_file::replace(path, format!("{clock}\n"), options)
     }
 
     /// Resets every clock to real time.

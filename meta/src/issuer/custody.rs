@@ -2,9 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,6 +10,7 @@ use std::{
 use futures::future::join_all;
 use rcgen::{KeyPair, PublicKeyData as _};
 use tidewater_proto::{
+    atomic_file::{self, Options},
     ids::MetaId,
     rpc::{self, offer_issuer_key_reply::KeyState},
     tls::{issuer_key, pki::Certificate},
@@ -57,13 +56,7 @@ fn parse_key(pem: &str, issuer: &Certificate) -> Option<KeyPair> {
 }
 
 fn write(path: &Path, pem: &str) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(pem.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(path.parent().expect("a file in a directory"))?.sync_all()
+    atomic_file::replace(path, pem, Options { mode: 0o600, ..Options::default() })
 }
 
 impl KeyFile {

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
+use tidewater_proto::atomic_file::{self, Options};
 
 use super::{capacity::Capacities, profile::Shares};
 
@@ -31,15 +32,12 @@ impl Memory {
 
     /// Replaces the file. Blocks.
     pub(super) fn save(&self, dir: &Path) {
-        let temporary = dir.join(FILE_NAME).with_extension("tmp");
-        let write = || {
-            fs::write(&temporary, serde_json::to_vec(self)?)?;
-            fs::rename(&temporary, dir.join(FILE_NAME))
-        };
-        if let Err(error) = write() {
+        let options = Options { sync: false, ..Options::default() };
+        let written = serde_json::to_vec(self)
+            .map_err(io::Error::from)
+            .and_then(|json| atomic_file::replace(&dir.join(FILE_NAME), json, options));
+        if let Err(error) = written {
             tracing::warn!(%error, "cannot write {FILE_NAME}");
-            // A partial file would take space that the Raft log may need.
-            drop(fs::remove_file(&temporary));
         }
     }
 }

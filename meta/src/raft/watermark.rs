@@ -7,12 +7,13 @@
 
 use std::{
     fs::{self, File},
-    io::{self, ErrorKind, Write as _},
+    io::{self, ErrorKind},
     os::unix::fs::FileExt as _,
     path::Path,
     sync::Mutex,
 };
 
+use tidewater_proto::atomic_file::{self, Options};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::sync::lock;
@@ -78,13 +79,8 @@ pub(super) fn read(path: &Path) -> Option<u64> {
 }
 
 fn create(path: &Path) -> io::Result<Stored> {
-    let new = path.with_extension("new");
     let stored = encode(0);
-    let mut file = File::create(&new)?;
-    file.write_all(&stored)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    File::open(path.parent().unwrap_or(path))?.sync_all()?;
+    atomic_file::replace(path, stored, Options::default())?;
     Ok(stored)
 }
 

@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc::{self, certificates_server},
     tls::{
         Role,
-        pki::{Certificate, Line, Revocations, Terms, hex, serial_number},
+        pki::{Certificate, Line, Revocations, Terms, serial_number},
     },
 };
 use tokio::sync::Mutex;
@@ -282,7 +282,7 @@ fn describe(
     rpc::IssuedCertificate {
         name: row.name.clone(),
         role: row.role().map_or("unknown", Role::name).to_owned(),
-        serial: hex(&row.serial),
+        serial: hex::encode(&row.serial),
         state: state.to_owned(),
         expires_seconds: row.until_seconds,
         uris: row.uris.clone(),

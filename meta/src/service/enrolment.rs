@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc,
     tls::{
         Identity, Role,
-        pki::{Line, Terms, hex},
+        pki::{Line, Terms},
     },
 };
 
@@ -158,7 +158,7 @@ pub(super) async fn enrol(
     let op = Op::Enrol {
         id: request.id.clone(),
         name: host.name.clone(),
-        serial: hex(&server_line.serial([0; 5])),
+        serial: hex::encode(server_line.serial([0; 5])),
         claimant,
         highest_member: super::join::highest_member(consensus),
     };

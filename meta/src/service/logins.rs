@@ -10,7 +10,7 @@ use ring::{
 use tidewater_proto::{
     feature_level::RELEASE_0_4,
     rpc::{self, logins_server},
-    tls::pki::{Certificate, Line, Terms, hex},
+    tls::pki::{Certificate, Line, Terms},
 };
 use tokio::time::Instant;
 
@@ -61,7 +61,7 @@ impl Links {
         }
         let mut random = [0; 20];
         SystemRandom::new().fill(&mut random).expect("the kernel provides random bytes");
-        let secret = hex(&random);
+        let secret = hex::encode(random);
         links.insert(hash(&secret), link);
         Ok(secret)
     }
@@ -76,7 +76,7 @@ impl Links {
 }
 
 fn hash(secret: &str) -> String {
-    hex(digest(&SHA256, secret.as_bytes()).as_ref())
+    hex::encode(digest(&SHA256, secret.as_bytes()))
 }
 
 fn bounded(mut text: String) -> String {

@@ -10,7 +10,7 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, reason::Reason, tls::pki::hex};
+use tidewater_proto::{feature_level, reason::Reason};
 
 use super::{
     named::named,
@@ -62,7 +62,7 @@ pub(crate) struct HostTerms {
 
 /// The key of the row of the machine with this claim.
 pub(crate) fn enrolment_id(token: &str, claim: &Digest) -> String {
-    format!("{token}-{}", hex(&claim[..6]))
+    format!("{token}-{}", hex::encode(&claim[..6]))
 }
 
 named! {

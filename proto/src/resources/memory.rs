@@ -6,10 +6,12 @@ use std::{
     sync::LazyLock,
 };
 
+use crate::mount_table::{self, MountInfo};
+
 /// Read once, because a host with many containers has thousands of other mounts.
-static CGROUP_MOUNTS: LazyLock<String> = LazyLock::new(|| {
-    let mounts = read("/proc/self/mountinfo");
-    mounts.split_inclusive('\n').filter(|mount| mount.contains(" - cgroup")).collect()
+static CGROUP_MOUNTS: LazyLock<Vec<MountInfo>> = LazyLock::new(|| {
+    let mounts = mount_table::of_task(Path::new("/proc/self")).unwrap_or_default();
+    mounts.into_iter().filter(|mount| mount.fs_type.starts_with("cgroup")).collect()
 });
 
 /// A cgroup's directory and its limit in bytes.
@@ -60,9 +62,9 @@ fn own_groups() -> Vec<Group> {
     limited_groups(&read("/proc/self/cgroup"), &CGROUP_MOUNTS)
 }
 
-/// Reads the memory limits, given the contents of `/proc/self/cgroup` and `/proc/self/mountinfo`.
-fn limited_groups(groups: &str, mounts: &str) -> Vec<Group> {
-    let files = mounts.lines().filter_map(|mount| limit_files(groups, mount)).flatten();
+/// Reads the memory limits, given the contents of `/proc/self/cgroup` and the mount table.
+fn limited_groups(groups: &str, mounts: &[MountInfo]) -> Vec<Group> {
+    let files = mounts.iter().filter_map(|mount| limit_files(groups, mount)).flatten();
     // Version 2 writes "max" where there is no limit.
     files
         .filter_map(|file| Some((file.parent()?.to_owned(), read(&file).trim().parse().ok()?)))
@@ -70,11 +72,10 @@ fn limited_groups(groups: &str, mounts: &str) -> Vec<Group> {
 }
 
 /// For a cgroup mount, the files that may limit this process's memory.
-fn limit_files(groups: &str, mount: &str) -> Option<Vec<PathBuf>> {
-    let (place, source) = mount.split_once(" - ")?;
-    let (controller, names): (_, &[_]) = match source.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-        ["cgroup", _, options] if options.split(',').any(|option| option == "memory") => {
+fn limit_files(groups: &str, mount: &MountInfo) -> Option<Vec<PathBuf>> {
+    let (controller, names): (_, &[_]) = match mount.fs_type.as_str() {
+        "cgroup2" => ("", &["memory.max", "memory.high"]),
+        "cgroup" if mount.super_options.contains_key("memory") => {
             ("memory", &["memory.limit_in_bytes"])
         }
         _ => return None,
@@ -84,9 +85,8 @@ fn limit_files(groups: &str, mount: &str) -> Option<Vec<PathBuf>> {
         controllers.split(',').any(|name| name == controller).then_some(group)
     })?;
     // In a container, the mount's root may be the container's own group.
-    let [_, _, _, root, point, ..] = place.split(' ').collect::<Vec<_>>()[..] else { return None };
-    let group = Path::new(group).strip_prefix(root).ok()?;
-    let dirs = group.ancestors().map(|ancestor| Path::new(point).join(ancestor));
+    let group = Path::new(group).strip_prefix(&mount.root).ok()?;
+    let dirs = group.ancestors().map(|ancestor| mount.mount_point.join(ancestor));
     Some(dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect())
 }
 
@@ -105,7 +105,7 @@ mod tests {
         let mounts = format!(
             "1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 0:2 {root} {point} rw shared:9 - {source}\n"
         );
-        lowest(&limited_groups(groups, &mounts))
+        lowest(&limited_groups(groups, &mount_table::parse(mounts.as_bytes())))
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
         let files = [("memory.limit_in_bytes", "900\n")];
         assert_eq!(limit(groups, "/docker/abc", "cgroup cgroup rw,memory", &files), 900);
         assert_eq!(limit(groups, "/docker/abc", "cgroup cgroup rw,cpu", &files), u64::MAX);
-        assert_eq!(lowest(&limited_groups("", "")), u64::MAX);
+        assert_eq!(lowest(&limited_groups("", &[])), u64::MAX);
     }
 
     #[test]

@@ -679,17 +679,15 @@ mod tests {
     /// Golden bytes: a change here is a change of the disk format and needs a new version.
     #[test]
     fn the_row_encoding_is_stable() {
-        let hex =
-            |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().concat();
         let word = |n: u8| format!("{n:02x}00000000000000");
         let words: String = [1, 3, 3, 2, 9, 10, 8].map(word).concat();
         let session = [4, 3, 6].map(word).concat() + "01000000" + &[7, 2, 9].map(word).concat();
         let first = [2, 5].map(word).concat();
         let golden = format!("0101010105000000{words}01000000{session}{first}");
-        assert_eq!(hex(&replica().encode()), golden);
+        assert_eq!(hex::encode(replica().encode()), golden);
         let damage = format!("{}01000000{}", word(6), "03000000ffffffff");
         let damaged = golden.replacen("010101", "020201", 1) + &damage;
-        assert_eq!(hex(&damaged_replica().encode()), damaged);
+        assert_eq!(hex::encode(damaged_replica().encode()), damaged);
         let zeroes = |n: usize| "00".repeat(n);
         let golden = format!(
             "010101000700000001000000{}{}{}{}0002{}0807060504030201",
@@ -699,11 +697,11 @@ mod tests {
             zeroes(32),
             zeroes(30)
         );
-        assert_eq!(hex(&chunk().encode()), golden);
+        assert_eq!(hex::encode(chunk().encode()), golden);
         let away = golden.replacen("0101", "0201", 1) + "010000000903000005000000";
-        assert_eq!(hex(&chunk_away().encode()), away);
+        assert_eq!(hex::encode(chunk_away().encode()), away);
         assert_eq!(
-            hex(&chunk_key(ReplicaId(2), 3, Owner::Volume)),
+            hex::encode(chunk_key(ReplicaId(2), 3, Owner::Volume)),
             format!("63{}0200000003{}", zeroes(7), zeroes(8))
         );
         let marker = Marker {
@@ -714,7 +712,7 @@ mod tests {
             cluster: "c".into(),
         };
         assert_eq!(
-            hex(&marker.encode()),
+            hex::encode(marker.encode()),
             format!("0100000002000000{}{}63", "05".repeat(16), word(3))
         );
     }

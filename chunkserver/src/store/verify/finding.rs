@@ -21,7 +21,7 @@ pub enum Finding {
     #[error("the catalog has no marker")]
     NoMarker,
     /// A row is malformed or has an unknown version.
-    #[error("the row with key {} is malformed", hex(.key))]
+    #[error("the row with key {} is malformed", hex::encode(.key))]
     Row {
         /// The row's key.
         key: Vec<u8>,
@@ -250,10 +250,6 @@ impl Findings {
     pub fn count(&self) -> u64 {
         self.count
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 fn slot(place: Place) -> String {

@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, IsCa, KeyUsagePurpose, SubjectPublicKeyInfo};
 use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::{
     CA_FILE,
-    pki::{self, ISSUER_NAME, hex},
+    pki::{self, ISSUER_NAME},
 };
 
 use super::{
@@ -84,7 +84,7 @@ impl Authority {
     /// Creates and records an issuer, by default for the rest of the CA's life.
     pub fn delegate(&self, lifetime: Option<Duration>) -> Result<Delegation, Failure> {
         let lifetime = if lifetime.is_some() { self.lifetime(lifetime)? } else { LIFETIME_MAX };
-        let name = format!("{ISSUER_NAME} {}", hex(&rand::random::<[u8; 6]>()));
+        let name = format!("{ISSUER_NAME} {}", hex::encode(rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, self.expires())?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

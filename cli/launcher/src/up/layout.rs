@@ -4,9 +4,9 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, Write as _},
+    io,
     net::SocketAddr,
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -18,7 +18,10 @@ use tidewater_base::{
     failure::{Code, Failure},
     file_system::{check_free_space, check_on_disk},
 };
-use tidewater_proto::units::{ByteSize, counted};
+use tidewater_proto::{
+    atomic_file::{self, Options},
+    units::{ByteSize, counted},
+};
 
 use super::{
     Options,
@@ -238,15 +241,7 @@ fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
 /// Replaces a configuration file atomically and durably.
 pub(super) fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
     let path = config_path(daemon);
-    let partial = format!(".{daemon}.partial");
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
-    let created =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial);
-    let written = created.and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&partial, &path)?;
-        File::open(".")?.sync_all()
-    });
-    written.map_err(|error| failed(&path, &error))
+    atomic_file::replace(&path, text, Options { mode: 0o600, ..Options::default() })
+        .map_err(|error| failed(&path, &error))
 }

@@ -33,7 +33,6 @@ impl FromStr for Escaped {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut bytes = Vec::new();
         let mut rest = text.as_bytes();
-        let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|digit| digit as u8);
         loop {
             let (byte, len) = match rest {
                 [] => return Ok(Self(bytes)),
@@ -41,7 +40,7 @@ impl FromStr for Escaped {
                 [b'\\', b'n', ..] => (Some(b'\n'), 2),
                 [b'\\', b'\\', ..] => (Some(b'\\'), 2),
                 [b'\\', b'x', high, low, ..] => {
-                    (hex(high).zip(hex(low)).map(|(h, l)| h << 4 | l), 4)
+                    (hex::decode([*high, *low]).ok().map(|bytes| bytes[0]), 4)
                 }
                 [byte, ..] => (Some(*byte).filter(|&byte| byte != b'\\'), 1),
             };

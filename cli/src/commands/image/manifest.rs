@@ -52,9 +52,7 @@ impl Entry {
             reader.consume(len);
         }
         file.rewind()?;
-        let digest = context.finish();
-        let found: Vec<_> = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(found.concat() == self.digest)
+        Ok(hex::encode(context.finish()) == self.digest)
     }
 }
 

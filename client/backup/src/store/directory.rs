@@ -2,12 +2,13 @@
 
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
-    io::{self, Read as _, Write as _},
+    io::{self, Read as _},
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
+use tidewater_proto::atomic_file::{self, Options, Temporary};
 
 use super::{Entry, file_name};
 use crate::{Error, ErrorKind, blocking};
@@ -57,18 +58,11 @@ fn create_directory(path: &Path) -> io::Result<()> {
 
 fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     create_directory(parent(path))?;
-    // The name is never reused, so a prune that deletes it can only make this write fail.
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!("#{}", rand::random::<u64>()));
-    let written = File::create_new(&temporary).and_then(|mut file| {
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    });
-    if written.is_err() {
-        fs::remove_file(&temporary).ok();
-    }
-    written.and_then(|()| sync(parent(path)))
+    // Prunes recognise this suffix with `Directory::temporary_for`. The name is never reused, so a prune that deletes
+    // the temporary file can only make this write fail.
+    let suffix = format!("#{}", rand::random::<u64>());
+    let options = Options { temporary: Temporary::Suffix(&suffix), ..Options::default() };
+    atomic_file::replace(path, content, options)
 }
 
 /// The entries of a directory that have UTF-8 names.

@@ -29,13 +29,6 @@ impl fmt::Debug for Signer {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").ok();
-        text
-    })
-}
-
 fn escape(text: &str) -> String {
     text.bytes().fold(String::new(), |mut escaped, byte| {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -99,7 +92,7 @@ impl Signer {
         write!(canonical, "\n{names}\n{}", header("x-amz-content-sha256")?).ok()?;
 
         let scope = format!("{}/{}/s3/aws4_request", time.get(..8)?, self.region);
-        let hash = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+        let hash = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
         let message = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}");
         // Each part of the scope derives a key from the previous one, and the last key signs the message.
         let secret = format!("AWS4{}", self.secret_key).into_bytes();
@@ -109,7 +102,7 @@ impl Signer {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
             self.key_id,
-            hex(&signature)
+            hex::encode(signature)
         );
         let values = [HeaderValue::from_str(time).ok()?, authorization.parse().ok()?];
         for (name, value) in ["x-amz-date", "authorization"].into_iter().zip(values) {

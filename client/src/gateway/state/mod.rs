@@ -17,7 +17,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidewater_proto::checksum;
+use tidewater_proto::{
+    atomic_file::{self, Options},
+    checksum,
+};
 
 use self::sync::Backlog;
 pub(crate) use self::{
@@ -74,7 +77,9 @@ impl StateStore {
 
     fn saved_records(&self) -> impl Iterator<Item = ExportRecord> {
         let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
-        files.filter_map(|file| Some(parse(&file.path())?.1))
+        // A kill during a save may leave a temporary file with a complete record.
+        let is_record = |path: &PathBuf| path.extension().is_some_and(|end| end == "json");
+        files.map(|file| file.path()).filter(is_record).filter_map(|path| Some(parse(&path)?.1))
     }
 
     /// Forgets the clients that have exited.
@@ -145,12 +150,28 @@ fn save(path: &Path, record: &ExportRecord) -> io::Result<()> {
         return Ok(());
     }
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    let temporary = path.with_extension("new");
+    let json = serde_json::to_vec(&(boot_id(), record))?;
+    atomic_file::replace(path, json, Options { sync: false, ..Options::default() })?;
     let path = path.to_path_buf();
-    fs::write(&temporary, serde_json::to_vec(&(boot_id(), record))?)?;
-    fs::rename(temporary, &path)?;
     // A remote client outlives a power failure of this machine. The event loop must not wait for the disk.
     let sync = move || [path, directory].map(|path| File::open(path).and_then(|f| f.sync_all()));
     drop(tokio::task::spawn_blocking(sync));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leftover_temporary_file_is_not_a_saved_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StateStore::new(Some(directory.path().to_owned()), Vec::new());
+        let path = store.path("db").unwrap();
+        let json = serde_json::to_vec(&(boot_id(), ExportRecord::default())).unwrap();
+        fs::write(&path, &json).unwrap();
+        fs::write(path.with_added_extension("new"), &json).unwrap();
+
+        assert_eq!(store.saved_records().count(), 1);
+    }
 }

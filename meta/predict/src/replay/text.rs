@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 
 use csv::{ReaderBuilder, StringRecord};
+use encoding_rs::WINDOWS_1252;
 use flate2::read::MultiGzDecoder;
 
 use super::input::{ReadError, invalid};
@@ -42,28 +43,29 @@ pub fn read(input: impl Read, mib_max: u64) -> Result<String, ReadError> {
         let cause = format!("the input exceeds {mib_max} MiB uncompressed; split the file");
         return Err(invalid(line, cause));
     }
-    Ok(decode(bytes)?)
-}
-
-/// Collects characters without spare capacity, and fails if there is no memory for them.
-fn encode(chars: impl Iterator<Item = char> + Clone) -> io::Result<String> {
-    let mut text = String::new();
-    text.try_reserve_exact(chars.clone().map(char::len_utf8).sum())?;
-    text.extend(chars);
-    Ok(text)
+    Ok(decode(bytes))
 }
 
 /// Decodes UTF-8, UTF-16 with a byte order mark, or Latin-1, and converts line endings to LF.
-pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let chars = char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit));
-        encode(chars.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))).map(String::into_bytes)
-    };
-    if bytes.starts_with(&[0xff, 0xfe]) {
-        bytes = utf16(&bytes, u16::from_le_bytes)?;
-    } else if bytes.starts_with(&[0xfe, 0xff]) {
-        bytes = utf16(&bytes, u16::from_be_bytes)?;
+pub fn decode(bytes: Vec<u8>) -> String {
+    let mut text = String::from_utf8(bytes).unwrap_or_else(|error| {
+        // Windows-1252 extends Latin-1 and maps each byte to a different character, so names stay distinct. A byte order
+        // mark overrides it. The mark of UTF-8 is removed, because that decoder would replace the invalid bytes.
+        let bytes = error.as_bytes();
+        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        WINDOWS_1252.decode(bytes).0.into_owned()
+    });
+    if text.contains('\u{feff}') {
+        text.retain(|c| c != '\u{feff}');
     }
+    // The decoder reserves up to three times the size of its input.
+    text.shrink_to_fit();
+    normalize_line_endings(text)
+}
+
+/// Converts CRLF and CR to LF in place, because a trace may have hundreds of MiB.
+fn normalize_line_endings(text: String) -> String {
+    let mut bytes = text.into_bytes();
     if bytes.contains(&b'\r') {
         let mut follows_return = false;
         bytes.retain_mut(|byte| {
@@ -75,13 +77,7 @@ pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
             !is_second
         });
     }
-    // Only names can be other than ASCII, and reading them as Latin-1 keeps them distinct.
-    let mut text = String::from_utf8(bytes)
-        .or_else(|error| encode(error.as_bytes().iter().copied().map(char::from)))?;
-    if text.contains('\u{feff}') {
-        text.retain(|c| c != '\u{feff}');
-    }
-    Ok(text)
+    String::from_utf8(bytes).expect("only ASCII bytes have changed")
 }
 
 /// Returns the lines that are not blank, trimmed, with their numbers and their offsets in `text`.

@@ -1,8 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Applies changes to the records of the cluster's issuer.
 
-use tidewater_proto::tls::pki::hex;
-
 use super::{Step, events::Note};
 use crate::state::{
     certificates::{LineRow, Op},
@@ -49,7 +47,7 @@ fn record(step: &mut Step<'_>, line: String, mut row: LineRow) -> Result<(), Rej
     }
     lines.retain(is_kept);
     let subject = format!("{}:{}", role.name(), row.name);
-    let note = Note::by("issuer", subject, format!("certificate {}", hex(&row.serial)));
+    let note = Note::by("issuer", subject, format!("certificate {}", hex::encode(&row.serial)));
     lines.insert(line, row);
     step.event(EventKind::CertificateAdded, note);
     Ok(())

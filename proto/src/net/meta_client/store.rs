@@ -12,13 +12,11 @@
 use std::{
     collections::BTreeSet,
     env,
-    fs::{self, DirBuilder, File, Permissions},
-    io::{self, Read as _, Write as _},
+    fs::{DirBuilder, File, Permissions},
+    io::{self, Read as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    process,
     sync::{Mutex, PoisonError},
-    time::UNIX_EPOCH,
 };
 
 use rustix::fs::{Mode, OFlags};
@@ -29,6 +27,7 @@ use super::{
     known::Known,
     membership::{ADDRESSES_MAX, is_valid_id},
 };
+use crate::atomic_file::{self, Options, Temporary};
 
 /// Shared by the processes of a host, if it exists. Commands that rarely run thus learn from the host's services.
 pub const HOST_DIRECTORY: &str = "/var/lib/tidewater-meta-nodes";
@@ -160,27 +159,21 @@ impl Directory {
         if self.read(name) == lines {
             return Ok(());
         }
-        let directory = self.path();
-        // Containers that share the directory may have equal process ids.
-        let nanoseconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        let temporary = directory.join(format!(".{}-{nanoseconds}", process::id()));
-        let mut file = File::create_new(&temporary)?;
         let mode = if matches!(self, Self::Host(_)) { 0o644 } else { 0o600 };
-        // Some file systems have no permissions.
-        file.set_permissions(Permissions::from_mode(mode)).ok();
-        let written = writeln!(file, "{}", lines.join("\n"))
-            .and_then(|()| file.sync_all())
-            .and_then(|()| fs::rename(&temporary, directory.join(name)))
-            .and_then(|()| File::open(directory)?.sync_all());
-        if written.is_err() {
-            fs::remove_file(&temporary).ok();
-        }
-        written
+        let prepare = &|file: &File| {
+            // Overrides the umask. Some file systems have no permissions.
+            file.set_permissions(Permissions::from_mode(mode)).ok();
+            Ok(())
+        };
+        let options = Options { temporary: Temporary::Random, mode, prepare, sync: true };
+        atomic_file::replace(&self.path().join(name), lines.join("\n") + "\n", options)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use proptest::prelude::*;
 
     use super::*;

@@ -1,13 +1,10 @@
 //! Local copies of the cluster's revocation lists. They protect a restarted process until it reaches the meta leader,
 //! and outlive a loss of the metadata. A process works without them.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
 use super::revocations::Revocations;
+use crate::atomic_file::{self, Options, Temporary};
 
 const FILE: &str = "cluster-crl.pem";
 
@@ -27,15 +24,6 @@ pub(super) fn extend(directory: &Path, lists: &Revocations) -> io::Result<()> {
         return Ok(());
     }
     cached.merge(lists);
-    let temporary = directory.join(format!(".{FILE}.{}", std::process::id()));
-    let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(cached.pem().as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, directory.join(FILE))?;
-        File::open(directory)?.sync_all()
-    });
-    if written.is_err() {
-        fs::remove_file(&temporary).ok();
-    }
-    written
+    let options = Options { temporary: Temporary::Random, ..Options::default() };
+    atomic_file::replace(&directory.join(FILE), cached.pem(), options)
 }

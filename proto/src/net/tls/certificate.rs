@@ -1,8 +1,6 @@
 //! The fields of an X.509 certificate that revocation and expiry depend on.
 
-use std::fmt::Write as _;
-
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ::pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::{
     certificate::X509Certificate, extensions::ParsedExtension, parse_x509_certificate,
@@ -113,12 +111,19 @@ pub(super) fn printable(name: &X509Name<'_>) -> String {
     name.to_string().replace(char::is_control, "?")
 }
 
+/// Lines must end in LF, because the text is stored in the replicated state, and hashed.
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
-    let mut text = format!("-----BEGIN {label}-----\n");
-    for line in der.chunks(48) {
-        STANDARD.encode_string(line, &mut text);
-        text.push('\n');
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    ::pem::encode_config(&Pem::new(label, der), config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pem_lines_have_64_characters_and_end_in_lf() {
+        let expected = format!("-----BEGIN X-----\n{}\nAA==\n-----END X-----\n", "A".repeat(64));
+        assert_eq!(pem("X", &[0; 49]), expected);
     }
-    writeln!(text, "-----END {label}-----").expect("writes to a string");
-    text
 }

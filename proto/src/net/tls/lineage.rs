@@ -69,7 +69,7 @@ impl Line {
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -85,12 +85,6 @@ impl rpc::PresentedCertificate {
         let lines = lines.map(|line| line.to_string()).collect();
         Self { name, serial: leaf.serial.clone().into(), lines }
     }
-}
-
-/// Prints a serial number.
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 pub(super) fn is_replacement_entry(serial: &[u8]) -> bool {

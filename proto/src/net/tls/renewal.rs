@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::{MetadataExt as _, fchown},
     path::{Path, PathBuf},
     time::Duration,
@@ -19,6 +19,7 @@ use super::{
     lineage::Line,
 };
 use crate::{
+    atomic_file::{self, Options, Temporary},
     meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc::{self, certificates_client::CertificatesClient},
 };
@@ -84,17 +85,14 @@ impl CertificateFile {
             return Ok(());
         }
         let old = fs::metadata(&self.path)?;
-        // The name is fixed, so that kills leave at most one such file.
-        let temporary = self.path.with_added_extension("renewed");
-        fs::remove_file(&temporary).ok();
-        let mut file = File::create_new(&temporary)?;
-        // Only root can keep another user's ownership, and a certificate is normally readable by all.
-        fchown(&file, Some(old.uid()), Some(old.gid())).ok();
-        file.set_permissions(old.permissions())?;
-        file.write_all(pem.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, &self.path)?;
-        directory.sync_all()
+        let prepare = &|file: &File| {
+            // Only root can keep another user's ownership, and a certificate is normally readable by all.
+            fchown(file, Some(old.uid()), Some(old.gid())).ok();
+            file.set_permissions(old.permissions())
+        };
+        // `tidewater join` writes the same file with the default suffix, and does not take the lock.
+        let temporary = Temporary::Suffix(".renewed");
+        atomic_file::replace(&self.path, pem, Options { temporary, prepare, ..Options::default() })
     }
 
     /// Keeps a client's directory usable for QEMU, which validates its own certificate against `ca-cert.pem` alone.

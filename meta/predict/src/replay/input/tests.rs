@@ -1,4 +1,4 @@
-use std::{fmt::Write as _, io::Write as _, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, io::Write as _, time::Duration};
 
 use flate2::{Compression, write::GzEncoder};
 use proptest::prelude::*;
@@ -52,6 +52,23 @@ fn variants_of_a_file_give_the_same_trace() {
     let zipped = zipped.finish().unwrap();
     assert_eq!(parse(&zipped), Ok(expected));
     assert!(parse(&zipped[..zipped.len() - 9]).is_err());
+}
+
+#[test]
+fn utf_16_is_decoded_in_both_byte_orders() {
+    for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        let bytes = "\u{feff}é\r\n年\r".encode_utf16().flat_map(unit).collect();
+        assert_eq!(text::decode(bytes), "é\n年\n");
+    }
+}
+
+#[test]
+fn latin_1_names_stay_distinct() {
+    for mark in ["", "\u{feff}"] {
+        let decode = |byte| text::decode([mark.as_bytes(), b"caf", &[byte]].concat());
+        assert_eq!(decode(0xe9), "café");
+        assert_eq!((0x80..=0xff).map(decode).collect::<BTreeSet<_>>().len(), 128);
+    }
 }
 
 #[test]
