@@ -5,13 +5,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{
-    entry::{Change, Entry},
+    entry::Entry,
     ids::{Epoch, Position, ReplicaId, Sequence},
     peer::{FromPrimary, ToPrimary},
 };
 
 use super::{
-    Effect, Reason, Replica, Role, Time, Timing,
+    Effect, Reason, RecordView, Replica, Role, Time, Timing,
+    client_lease::ClientLease,
+    lease::Granter,
+    replicated_log::ReplicatedLog,
     serving::{Part, Serving},
 };
 
@@ -45,6 +48,18 @@ struct Answer {
 }
 
 impl Activation {
+    pub(super) fn new(epoch: Epoch, others: impl Iterator<Item = ReplicaId>, now: Time) -> Self {
+        Self {
+            epoch,
+            others: others.map(|member| (member, now)).collect(),
+            link_progress: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            fetching: None,
+            asked_at: now,
+            proposed_at: None,
+        }
+    }
+
     pub(super) fn others(&self) -> impl Iterator<Item = ReplicaId> {
         self.others.keys().copied()
     }
@@ -86,43 +101,188 @@ impl Activation {
     }
 }
 
-impl<P: Clone> Replica<P> {
-    /// Becomes primary of the promised epoch. The record must name this replica and this process run.
-    pub(super) fn lead(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let epoch = self.promised;
-        match &self.role {
-            Role::Activating(a) if a.epoch == epoch => return,
-            Role::Serving(s) if s.epoch == epoch || s.epoch.next() == epoch => {
-                // No other primary can have served in between, so activation is unnecessary.
-                self.reconfigure(now, out);
-                return;
-            }
-            Role::Activating(_) | Role::Serving(_) | Role::Idle | Role::Following(_) => {}
-        }
-        self.step_down(out);
-        let record = self.record.as_ref().expect("a primary has a record");
-        let others = record.members.iter().filter(|m| **m != self.id);
-        self.role = Role::Activating(Activation {
-            epoch,
-            others: others.map(|&m| (m, now)).collect(),
-            link_progress: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            fetching: None,
-            asked_at: now,
-            proposed_at: None,
-        });
-        self.ask_members(out);
-        self.activation_progress(now, out);
+/// Collects the members' logs. A method that returns a `bool` returns true once the local log has the longest tail. The
+/// caller must then replace the activation with the result of [`finish`](Self::finish).
+pub(super) struct ActivationHandler<'a, P> {
+    pub(super) activation: &'a mut Activation,
+    pub(super) log: &'a mut ReplicatedLog<P>,
+    pub(super) granter: &'a Granter,
+    pub(super) record: &'a RecordView,
+    pub(super) timing: &'a Timing,
+    /// The replica lacks data that only a transfer could supply.
+    pub(super) is_incomplete: bool,
+    pub(super) now: Time,
+    pub(super) out: &'a mut Vec<Effect<P>>,
+}
+
+impl<P: Clone> ActivationHandler<'_, P> {
+    pub(super) fn begin(&mut self) -> bool {
+        self.ask_members();
+        self.progress()
     }
 
+    fn ask_members(&mut self) {
+        for &other in self.activation.others.keys() {
+            if !self.activation.answers.contains_key(&other) {
+                self.out.push(self.log.message(other, FromPrimary::Query));
+            }
+        }
+        if let Some(Fetching { from, same, .. }) = self.activation.fetching {
+            self.out.push(self.log.message(from, FromPrimary::Fetch { from: same.next() }));
+        }
+    }
+
+    pub(super) fn tick(&mut self) -> bool {
+        if self.progress() {
+            return true;
+        }
+        self.retry();
+        false
+    }
+
+    /// Repeats unanswered requests, and proposes the removal of a replica that prevents the activation.
+    fn retry(&mut self) {
+        let Self { timing, now, .. } = *self;
+        if now.since(self.activation.asked_at) < timing.repeat {
+            return;
+        }
+        self.activation.asked_at = now;
+        if self.is_incomplete {
+            // An incomplete replica can never activate, because primaries do not receive transfers.
+            self.propose_removal(self.log.id, Reason::CopyDamaged);
+            return;
+        }
+        let activation = &*self.activation;
+        let fetched = activation.fetching.map(|fetching| fetching.from);
+        let silent = activation
+            .awaited()
+            .find(|&member| activation.silence(member, timing, now) >= timing.silence);
+        // While the link makes progress, the next entry of the tail is on its way.
+        let is_arriving = |from| activation.silence(from, timing, now) < timing.silence / 2;
+        if !fetched
+            .is_some_and(|from| activation.link_progress.contains_key(&from) && is_arriving(from))
+        {
+            self.ask_members();
+        }
+        if let Some(replica) = silent {
+            self.propose_removal(replica, Reason::Silent);
+        }
+    }
+
+    fn propose_removal(&mut self, replica: ReplicaId, reason: Reason) {
+        let repeat = self.timing.repeat;
+        let proposed_lately =
+            self.activation.proposed_at.is_some_and(|at| self.now.since(at) < repeat);
+        let lost = matches!(reason, Reason::CopyLost | Reason::CopyDamaged);
+        if proposed_lately || (!lost && self.activation.others.len() < self.record.floor) {
+            return;
+        }
+        self.activation.proposed_at = Some(self.now);
+        let epoch = self.activation.epoch;
+        let change = reason.change(replica);
+        self.out.push(Effect::Propose { epoch, change, reason });
+    }
+
+    pub(super) fn receive(&mut self, from: ReplicaId, message: ToPrimary<P>) -> bool {
+        let Some(heard) = self.activation.others.get_mut(&from) else { return false };
+        *heard = self.now;
+        match message {
+            ToPrimary::Answer { last, commit } => {
+                self.activation.answers.entry(from).or_insert(Answer { last, commit });
+                self.progress()
+            }
+            ToPrimary::Tail { entry, last } => self.take_tail(from, entry, last),
+            ToPrimary::Lost { partly } => {
+                self.propose_removal(from, Reason::of_loss(partly));
+                false
+            }
+            // Activation does not use these messages.
+            ToPrimary::Appended { .. }
+            | ToPrimary::Mismatch { .. }
+            | ToPrimary::Stale
+            | ToPrimary::LeaseGrant { .. }
+            | ToPrimary::CopyAsk { .. }
+            | ToPrimary::CopyTaken { .. }
+            | ToPrimary::CopyEnded { .. } => false,
+        }
+    }
+
+    /// Advances activation once all members have answered, the promise is durable and earlier local lease
+    /// grants have expired.
+    pub(super) fn progress(&mut self) -> bool {
+        let own_ready = self.log.promised_durable == self.log.promised
+            && self.granter.is_free_for(self.log.id, self.now)
+            && !self.is_incomplete;
+        let all = self.activation.answers.len() == self.activation.others.len();
+        if !own_ready || !all || self.activation.fetching.is_some() {
+            return false;
+        }
+        let commit =
+            self.activation.answers.values().map(|a| a.commit).max().unwrap_or(self.log.commit);
+        let longest = self.activation.answers.iter().max_by_key(|(_, a)| a.last);
+        let longest =
+            longest.map(|(&r, a)| (r, a.last)).filter(|(_, l)| *l > self.log.entries.last());
+        // A committed entry is on every member, so the local log has it too.
+        self.log.advance_commit(commit, self.out);
+        let Some((from, last)) = longest else { return true };
+        self.activation.fetching = Some(Fetching { from, last, same: self.log.commit });
+        self.ask_members();
+        false
+    }
+
+    /// Accepts the next entry of the longest tail.
+    fn take_tail(&mut self, from: ReplicaId, entry: Entry<P>, last: Position) -> bool {
+        let Some(fetching) = self.activation.fetching else { return false };
+        let at = entry.position;
+        let fits = (fetching.from, fetching.last) == (from, last);
+        if !fits || at.sequence != fetching.same.next() || !self.log.adopt(entry, self.out) {
+            return false;
+        }
+        self.activation.fetching = Some(Fetching { same: at.sequence, ..fetching });
+        // The fetch is progressing, so postpone its retry.
+        self.activation.asked_at = self.now;
+        at == last
+    }
+
+    /// Returns the state in which the primary serves its epoch. `lease_numbers` is the last lease request that it used.
+    pub(super) fn finish(self, lease_numbers: u64) -> Serving<P> {
+        let Self { activation, log, record, .. } = self;
+        let last = log.entries.last();
+        assert_eq!(activation.epoch, log.promised_durable, "INV-EPOCH: a served epoch is durable");
+        let is_covered = |member| activation.answers.get(&member).is_some_and(|a| a.last <= last);
+        assert!(activation.others().all(is_covered), "INV-ACK: no member reported a longer log");
+        let first = last.sequence.next();
+        let mut serving = Serving::new(activation.epoch, record.token, first, lease_numbers);
+        for (&member, answer) in &activation.answers {
+            // Sending a member the part of the tail that it already has would take seconds on a saturated link.
+            let matched =
+                if log.entries.agrees(answer.last) { answer.last.sequence } else { log.commit };
+            serving.add_member(member, matched.max(log.commit));
+        }
+        for &learner in &record.learners {
+            serving.add_learner(learner);
+        }
+        serving.set_aside(&record.aside);
+        serving.coding.tail = log.applied.coded.clone();
+        serving.inheritance.tail = log.applied.inherited.clone();
+        for entry in log.uncommitted() {
+            serving.coding.tail.apply(&entry.change);
+            serving.inheritance.tail.apply(&entry.change);
+        }
+        serving.client_lease = ClientLease::assumed(record, self.now);
+        serving
+    }
+}
+
+impl<P: Clone> Replica<P> {
     /// While this primary's epoch or token is not active yet: the epoch, and a positive count that grows as the log tail
     /// is transferred.
     pub(crate) fn activation_steps(&self) -> Option<(Epoch, u64)> {
         match &self.role {
             Role::Activating(a) => {
-                Some((a.epoch, 1 + a.fetching.map_or(self.commit, |f| f.same).0))
+                Some((a.epoch, 1 + a.fetching.map_or(self.log.commit, |f| f.same).0))
             }
-            Role::Serving(s) if self.commit < s.report_at() => {
+            Role::Serving(s) if self.log.commit < s.report_at() => {
                 let members = s.peers.values().filter(|peer| peer.part == Part::Member);
                 let stored = members.map(|peer| peer.durable.min(s.report_at()).0);
                 Some((s.epoch, stored.fold(s.report_at().next().0, u64::saturating_add)))
@@ -146,190 +306,5 @@ impl<P: Clone> Replica<P> {
         };
         oldest_progress
             .is_some_and(|at| at > Time::default() && now.since(at) < self.timing.silence)
-    }
-
-    fn ask_members(&self, out: &mut Vec<Effect<P>>) {
-        let Role::Activating(activation) = &self.role else { return };
-        for &other in activation.others.keys() {
-            if !activation.answers.contains_key(&other) {
-                self.send(other, FromPrimary::Query, out);
-            }
-        }
-        if let Some(Fetching { from, same, .. }) = activation.fetching {
-            self.send(from, FromPrimary::Fetch { from: same.next() }, out);
-        }
-    }
-
-    pub(super) fn activation_tick(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        self.activation_progress(now, out);
-        let timing = self.timing;
-        let Role::Activating(activation) = &mut self.role else { return };
-        if now.since(activation.asked_at) < timing.repeat {
-            return;
-        }
-        activation.asked_at = now;
-        if self.copying.is_some() {
-            // An incomplete replica can never activate, because primaries do not receive transfers.
-            self.propose_removal_activating(now, self.id, Reason::CopyDamaged, out);
-            return;
-        }
-        let fetched = activation.fetching.map(|fetching| fetching.from);
-        let silent = activation
-            .awaited()
-            .find(|&member| activation.silence(member, &timing, now) >= timing.silence);
-        // While the link makes progress, the next entry of the tail is on its way.
-        let is_arriving = |from| activation.silence(from, &timing, now) < timing.silence / 2;
-        if !fetched
-            .is_some_and(|from| activation.link_progress.contains_key(&from) && is_arriving(from))
-        {
-            self.ask_members(out);
-        }
-        if let Some(replica) = silent {
-            self.propose_removal_activating(now, replica, Reason::Silent, out);
-        }
-    }
-
-    fn propose_removal_activating(
-        &mut self,
-        now: Time,
-        replica: ReplicaId,
-        reason: Reason,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let repeat = self.timing.repeat;
-        let floor = self.record.as_ref().map_or(usize::MAX, |r| r.floor);
-        let Role::Activating(activation) = &mut self.role else { return };
-        let proposed_lately = activation.proposed_at.is_some_and(|at| now.since(at) < repeat);
-        let lost = matches!(reason, Reason::CopyLost | Reason::CopyDamaged);
-        if proposed_lately || (!lost && activation.others.len() < floor) {
-            return;
-        }
-        activation.proposed_at = Some(now);
-        let epoch = activation.epoch;
-        let change = reason.change(replica);
-        out.push(Effect::Propose { epoch, change, reason });
-    }
-
-    pub(super) fn receive_as_activating(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        message: ToPrimary<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Role::Activating(activation) = &mut self.role else { return };
-        let Some(heard) = activation.others.get_mut(&from) else { return };
-        *heard = now;
-        match message {
-            ToPrimary::Answer { last, commit } => {
-                activation.answers.entry(from).or_insert(Answer { last, commit });
-                self.activation_progress(now, out);
-            }
-            ToPrimary::Tail { entry, last } => self.take_tail(now, from, entry, last, out),
-            ToPrimary::Lost { partly } => {
-                self.propose_removal_activating(now, from, Reason::of_loss(partly), out);
-            }
-            // Activation does not use these messages.
-            ToPrimary::Appended { .. }
-            | ToPrimary::Mismatch { .. }
-            | ToPrimary::Stale
-            | ToPrimary::LeaseGrant { .. }
-            | ToPrimary::CopyAsk { .. }
-            | ToPrimary::CopyTaken { .. }
-            | ToPrimary::CopyEnded { .. } => {}
-        }
-    }
-
-    /// Advances activation once all members have answered, the promise is durable and earlier local lease
-    /// grants have expired.
-    pub(super) fn activation_progress(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let Role::Activating(activation) = &self.role else { return };
-        let own_ready = self.promised_durable == self.promised
-            && self.granter.is_free_for(self.id, now)
-            && self.copying.is_none();
-        let all = activation.answers.len() == activation.others.len();
-        if !own_ready || !all || activation.fetching.is_some() {
-            return;
-        }
-        let commit = activation.answers.values().map(|a| a.commit).max().unwrap_or(self.commit);
-        let longest = activation.answers.iter().max_by_key(|(_, a)| a.last);
-        let longest = longest.map(|(&r, a)| (r, a.last)).filter(|(_, l)| *l > self.log.last());
-        // A committed entry is on every member, so the local log has it too.
-        self.advance_commit(commit, out);
-        match longest {
-            None => self.settle(now, out),
-            Some((from, last)) => {
-                let same = self.commit;
-                if let Role::Activating(activation) = &mut self.role {
-                    activation.fetching = Some(Fetching { from, last, same });
-                }
-                self.ask_members(out);
-            }
-        }
-    }
-
-    /// Accepts the next entry of the longest tail.
-    fn take_tail(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        entry: Entry<P>,
-        last: Position,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Role::Activating(Activation { fetching: Some(fetching), .. }) = self.role else {
-            return;
-        };
-        let at = entry.position;
-        let fits = (fetching.from, fetching.last) == (from, last);
-        if !fits || at.sequence != fetching.same.next() || !self.adopt(entry, out) {
-            return;
-        }
-        if let Role::Activating(activation) = &mut self.role {
-            activation.fetching = Some(Fetching { same: at.sequence, ..fetching });
-            // The fetch is progressing, so postpone its retry.
-            activation.asked_at = now;
-        }
-        if at == last {
-            self.settle(now, out);
-        }
-    }
-
-    /// Appends the epoch's first entry after the adopted tail. Committing that entry commits the tail too.
-    fn settle(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let Role::Activating(activation) = &self.role else { return };
-        let epoch = activation.epoch;
-        let record = self.record.as_ref().expect("a primary has a record");
-        let token = record.token;
-        let learners = record.learners.clone();
-        let aside = record.aside.clone();
-        let first = Position { epoch, sequence: self.log.last().sequence.next() };
-        let mut serving = Serving::new(epoch, token, first.sequence, self.lease_numbers);
-        for (&member, answer) in &activation.answers {
-            // Sending a member the part of the tail that it already has would take seconds on a saturated link.
-            let matched =
-                if self.log.agrees(answer.last) { answer.last.sequence } else { self.commit };
-            serving.add_member(member, matched.max(self.commit));
-        }
-        for learner in learners {
-            serving.add_learner(learner);
-        }
-        serving.set_aside(&aside);
-        serving.coding.tail = self.replay_coded();
-        serving.inheritance = self.replay_inheritance();
-        serving.client_lease = self.assumed_client_lease(now);
-        self.role = Role::Serving(Box::new(serving));
-        if token > self.token_durable {
-            // The token was raised during activation. Persist it now, because no further record may arrive.
-            self.promise(epoch, token, out);
-        }
-        self.append(
-            Entry { position: first, token, op: None, lowest_open: 0, change: Change::Activate },
-            out,
-        );
-        self.ask_leases(now, out);
-        self.push_all(out);
-        self.probe_learners(out);
-        self.serving_progress(now, out);
     }
 }

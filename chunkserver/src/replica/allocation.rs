@@ -19,7 +19,12 @@ use tidewater_proto::{
     peer::{Refusal, Reply, Room},
 };
 
-use super::{Effect, Mark, Reason, Replica, Role, Time, requests::PendingWrite, room};
+use super::{
+    Effect, Mark, Reason, RecordView, Time,
+    requests::{PendingWrite, RequestHandler},
+    room,
+    serving::Serving,
+};
 
 /// Maximum writes waiting for an allocation allowance.
 const CROWDED_MAX: usize = 256;
@@ -60,7 +65,7 @@ impl<P> Default for NewChunks<P> {
 
 /// Whether there is room for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum SpaceCheck {
     /// Every member has room.
     Go,
     /// Wait until a member acknowledges earlier allocations, or an oversized set shrinks.
@@ -92,165 +97,138 @@ impl<P> NewChunks<P> {
     }
 }
 
-impl<P: Clone> Replica<P> {
-    fn has_full_member(&self) -> bool {
-        self.any_room(Room::is_low)
+impl<P> Serving<P> {
+    /// Whether the primary's `own` room matches, or the room of a peer that commits require.
+    fn any_room(&self, own: Room, matches: impl Fn(Room) -> bool) -> bool {
+        self.required().any(|(_, peer)| matches(peer.room)) || matches(own)
     }
 
-    fn any_room(&self, matches: impl Fn(Room) -> bool) -> bool {
-        self.rooms().any(|(_, room)| matches(room))
+    /// Whether commits require more replicas than the replication factor.
+    fn is_oversized(&self, record: &RecordView) -> bool {
+        1 + self.required().count() > record.replicas
     }
 
-    /// The room of each replica that commits require, including this one. Empty unless this replica serves.
+    /// Whether the set is oversized and has a member without space.
+    fn is_short(&self, own: Room, record: &RecordView) -> bool {
+        self.any_room(own, Room::is_low) && self.is_oversized(record)
+    }
+
+    /// Whether writes are waiting for space, or the shortage timer needs a tick.
+    pub(super) fn awaits_room(&self, own: Room, record: &RecordView) -> bool {
+        let steady = if self.is_short(own, record) { Shortage::Lasting } else { Shortage::None };
+        !self.new_chunks.crowded.is_empty() || self.new_chunks.shortage != steady
+    }
+}
+
+impl<P: Clone> RequestHandler<'_, P> {
+    /// The room of each replica that commits require, including this one.
     fn rooms(&self) -> impl Iterator<Item = (ReplicaId, Room)> {
-        let serving = if let Role::Serving(s) = &self.role { Some(s) } else { None };
-        serving.into_iter().flat_map(|s| {
-            s.required().map(|(replica, peer)| (replica, peer.room)).chain([(self.id, self.room)])
-        })
+        let peers = self.serving.required().map(|(replica, peer)| (replica, peer.room));
+        peers.chain([(self.log.id, self.room)])
     }
 
     /// Returns the refusal of a write for which a member has no space. It is `Busy` while an eviction may make room.
-    fn refuse_or_evict(&mut self, now: Time, out: &mut Vec<Effect<P>>) -> Refusal {
+    fn refuse_or_evict(&mut self) -> Refusal {
         let ample = self.rooms().filter(|&(_, room)| room::is_ample(room)).count();
-        let is_another_filling = self.any_room(|room| !room.is_low() && !room::is_ample(room));
+        let is_another_filling =
+            self.serving.any_room(self.room, |room| !room.is_low() && !room::is_ample(room));
         let timeout = match ample {
             2.. if !is_another_filling => self.timing.crowded(),
             // The server may have nothing else to evict, so the refusal must not take long.
             1 if self.rooms().count() == 2 => self.timing.shortage_hold(),
             _ => return Refusal::NoSpace,
         };
-        let full = self.rooms().find(|(_, room)| room.is_low());
-        let (Some((full, _)), Role::Serving(s)) = (full, &mut self.role) else {
+        let Some((full, _)) = self.rooms().find(|(_, room)| room.is_low()) else {
             return Refusal::NoSpace;
         };
-        let asked_at = &mut s.new_chunks.eviction_asked_at;
-        // After a request that had no effect, writes fail at once for a while. Then it is worth another.
-        asked_at.take_if(|at| now.since(*at) >= timeout + self.timing.crowded());
-        if now.since(*asked_at.get_or_insert(now)) >= timeout {
+        let asked_at = &mut self.serving.new_chunks.eviction_asked_at;
+        // After a request that had no effect, writes fail at once for a while. Then the primary asks again.
+        asked_at.take_if(|at| self.now.since(*at) >= timeout + self.timing.crowded());
+        if self.now.since(*asked_at.get_or_insert(self.now)) >= timeout {
             return Refusal::NoSpace;
         }
         // This rate limit is separate, so that a stream of writes cannot delay the removal of a silent member.
-        let repeated_at = &mut s.new_chunks.eviction_repeated_at;
-        if repeated_at.is_none_or(|at| now.since(at) >= self.timing.repeat) {
-            *repeated_at = Some(now);
+        let repeated_at = &mut self.serving.new_chunks.eviction_repeated_at;
+        if repeated_at.is_none_or(|at| self.now.since(at) >= self.timing.repeat) {
+            *repeated_at = Some(self.now);
             let reason = Reason::Full;
-            out.push(Effect::Propose { epoch: s.epoch, change: reason.change(full), reason });
+            let epoch = self.serving.epoch;
+            self.out.push(Effect::Propose { epoch, change: reason.change(full), reason });
         }
         Refusal::Busy
     }
 
-    /// Whether commits require more replicas than the replication factor.
-    fn is_oversized(&self) -> bool {
-        let Role::Serving(s) = &self.role else { return false };
-        self.record.as_ref().is_some_and(|record| 1 + s.required().count() > record.replicas)
-    }
-
-    /// Whether writes are waiting for space, or the shortage timer needs a tick.
-    pub(super) fn awaits_room(&self) -> bool {
-        let Role::Serving(s) = &self.role else { return false };
-        let is_short = self.has_full_member() && self.is_oversized();
-        let steady = if is_short { Shortage::Lasting } else { Shortage::None };
-        !s.new_chunks.crowded.is_empty() || s.new_chunks.shortage != steady
-    }
-
     /// Advances the shortage timer, and refuses the waiting writes when it expires.
-    pub(super) fn time_shortage(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let is_short = self.has_full_member() && self.is_oversized();
-        let Role::Serving(s) = &mut self.role else { return };
-        s.new_chunks.shortage = match s.new_chunks.shortage {
+    pub(super) fn time_shortage(&mut self) {
+        let is_short = self.serving.is_short(self.room, self.record);
+        self.serving.new_chunks.shortage = match self.serving.new_chunks.shortage {
             _ if !is_short => Shortage::None,
-            Shortage::None => Shortage::Since(now),
-            Shortage::Since(at) if now.since(at) < self.timing.shortage_hold() => {
+            Shortage::None => Shortage::Since(self.now),
+            Shortage::Since(at) if self.now.since(at) < self.timing.shortage_hold() => {
                 Shortage::Since(at)
             }
             Shortage::Since(_) | Shortage::Lasting => Shortage::Lasting,
         };
-        self.resume_allocations(now, out);
+        self.resume_allocations();
     }
 
-    fn room_for(&self, fresh: &[u32], uses_reserve: bool) -> Verdict {
-        let Role::Serving(s) = &self.role else { return Verdict::Go };
+    fn room_for(&self, fresh: &[u32], uses_reserve: bool) -> SpaceCheck {
+        let s = &*self.serving;
         let known = &s.new_chunks.under_way;
         let new = fresh.iter().filter(|chunk| !known.contains_key(chunk)).count();
         if new == 0 {
-            return Verdict::Go;
+            return SpaceCheck::Go;
         }
-        if self.any_room(|room| if uses_reserve { room == Room::NONE } else { room.is_low() }) {
-            let may_pass = self.is_oversized() && s.new_chunks.shortage != Shortage::Lasting;
-            return if may_pass { Verdict::Wait } else { Verdict::Refuse };
+        let is_full = |room: Room| if uses_reserve { room == Room::NONE } else { room.is_low() };
+        if s.any_room(self.room, is_full) {
+            let may_pass =
+                s.is_oversized(self.record) && s.new_chunks.shortage != Shortage::Lasting;
+            return if may_pass { SpaceCheck::Wait } else { SpaceCheck::Refuse };
         }
         let crowds =
             |room: Room, under_way: usize| under_way > 0 && under_way + new > room::window(room);
         let crowded = s.required().any(|(_, p)| crowds(p.room, s.new_chunks.behind(p.received)));
-        if crowded { Verdict::Wait } else { Verdict::Go }
+        if crowded { SpaceCheck::Wait } else { SpaceCheck::Go }
     }
 
     /// Returns the write if there is room for it. Otherwise queues or refuses it.
-    pub(super) fn find_room(
-        &mut self,
-        now: Time,
-        write: PendingWrite<P>,
-        out: &mut Vec<Effect<P>>,
-    ) -> Option<PendingWrite<P>> {
+    pub(super) fn find_room(&mut self, write: PendingWrite<P>) -> Option<PendingWrite<P>> {
         let refusal = match self.room_for(&write.fresh, write.id.has(Mark::UsesReserve)) {
-            Verdict::Go => return Some(write),
-            Verdict::Refuse => self.refuse_or_evict(now, out),
-            Verdict::Wait => {
-                let Role::Serving(s) = &mut self.role else { return None };
-                if s.new_chunks.crowded.len() < CROWDED_MAX {
-                    s.new_chunks.crowded.push_back(write);
+            SpaceCheck::Go => return Some(write),
+            SpaceCheck::Refuse => self.refuse_or_evict(),
+            SpaceCheck::Wait => {
+                if self.serving.new_chunks.crowded.len() < CROWDED_MAX {
+                    self.serving.new_chunks.crowded.push_back(write);
                     return None;
                 }
                 Refusal::Busy
             }
         };
-        out.push(Effect::Reply(write.id, Reply::Refused(refusal)));
+        self.out.push(Effect::Reply(write.id, Reply::Refused(refusal)));
         None
     }
 
     /// Returns the refusal for a compare-and-write that cannot allocate `fresh` now. These requests are never
     /// queued.
-    pub(super) fn no_room(
-        &mut self,
-        now: Time,
-        fresh: &[u32],
-        out: &mut Vec<Effect<P>>,
-    ) -> Option<Refusal> {
+    pub(super) fn no_room(&mut self, fresh: &[u32]) -> Option<Refusal> {
         match self.room_for(fresh, false) {
-            Verdict::Go => None,
-            Verdict::Wait => Some(Refusal::Busy),
-            Verdict::Refuse => Some(self.refuse_or_evict(now, out)),
-        }
-    }
-
-    /// Handles a change in the local server's allowance for new chunks.
-    pub(super) fn take_room(&mut self, now: Time, room: Room, out: &mut Vec<Effect<P>>) {
-        if std::mem::replace(&mut self.room, room) == room {
-            return;
-        }
-        match &self.role {
-            Role::Following(_) => self.announce_room(out),
-            Role::Serving(_) => self.resume_allocations(now, out),
-            Role::Idle | Role::Activating(_) => {}
+            SpaceCheck::Go => None,
+            SpaceCheck::Wait => Some(Refusal::Busy),
+            SpaceCheck::Refuse => Some(self.refuse_or_evict()),
         }
     }
 
     /// Resumes writes that were waiting for an allowance, in arrival order.
-    pub(super) fn resume_allocations(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        if !self.has_full_member()
-            && let Role::Serving(s) = &mut self.role
-        {
-            s.new_chunks.eviction_asked_at = None;
+    pub(super) fn resume_allocations(&mut self) {
+        if !self.serving.any_room(self.room, Room::is_low) {
+            self.serving.new_chunks.eviction_asked_at = None;
         }
-        loop {
-            let Role::Serving(s) = &self.role else { return };
-            let Some(first) = s.new_chunks.crowded.front() else { return };
-            if self.room_for(&first.fresh, first.id.has(Mark::UsesReserve)) == Verdict::Wait {
+        while let Some(first) = self.serving.new_chunks.crowded.front() {
+            if self.room_for(&first.fresh, first.id.has(Mark::UsesReserve)) == SpaceCheck::Wait {
                 return;
             }
-            let Role::Serving(s) = &mut self.role else { return };
-            let Some(write) = s.new_chunks.crowded.pop_front() else { return };
-            self.write_again(now, write, out);
+            let Some(write) = self.serving.new_chunks.crowded.pop_front() else { return };
+            self.write_again(write);
         }
     }
 }

@@ -21,23 +21,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{
     entry::{Change, Entry},
     ids::{CopyId, Position, ReplicaId, Sequence},
-    peer::{FromPrimary, Past, ToPrimary},
+    peer::FromPrimary,
 };
 
 use super::{
-    Effect, Replica, Role, Time,
-    serving::{Part, Peer},
+    Effect, Time,
+    flow::FlowHandler,
+    replicated_log::ReplicatedLog,
+    serving::{Part, Peer, Serving},
 };
 
 /// Maximum unacknowledged chunks per transfer.
 const WINDOW: usize = 4;
-/// An upper bound for sequences from a peer. A log that restarted above this bound could overflow.
-const SEQUENCE_MAX: Sequence = Sequence(1 << 62);
 
 /// A learner's state: the sequence up to which it has data, and inclusive ranges of chunks that it has lost.
 pub(super) type LearnerState = (Sequence, Vec<(u32, u32)>);
 
-fn is_among(chunks: &[(u32, u32)], chunk: u32) -> bool {
+pub(super) fn is_among(chunks: &[(u32, u32)], chunk: u32) -> bool {
     chunks.iter().any(|(first, last)| (*first..=*last).contains(&chunk))
 }
 
@@ -122,147 +122,87 @@ impl OutgoingTransfer {
     }
 }
 
-impl<P: Clone> Replica<P> {
-    fn peer_mut(&mut self, replica: ReplicaId) -> Option<&mut Peer> {
-        match &mut self.role {
-            Role::Serving(s) => s.peers.get_mut(&replica),
-            Role::Idle | Role::Following(_) | Role::Activating(_) => None,
-        }
+/// Runs a serving primary's transfers. It only reads the log, and so can neither commit nor drop an entry.
+pub(super) struct OutgoingTransferHandler<'a, P> {
+    pub(super) serving: &'a mut Serving<P>,
+    pub(super) log: &'a ReplicatedLog<P>,
+    pub(super) out: &'a mut Vec<Effect<P>>,
+}
+
+impl<P: Clone> OutgoingTransferHandler<'_, P> {
+    fn flow_handler(&mut self) -> FlowHandler<'_, P> {
+        FlowHandler { serving: self.serving, log: self.log, out: self.out }
     }
 
     fn copy_mut(&mut self, learner: ReplicaId, id: CopyId) -> Option<&mut OutgoingTransfer> {
-        match &mut self.peer_mut(learner)?.part {
+        match &mut self.serving.peers.get_mut(&learner)?.part {
             Part::Copies(copy) if copy.id == id => Some(copy),
             Part::Copies(_) | Part::Member | Part::Probed | Part::Follows => None,
         }
     }
 
     /// Whether a different transfer has superseded `copy`, making the learner's message about it stale.
-    pub(super) fn copies_other(&self, learner: ReplicaId, copy: CopyId) -> bool {
-        let Role::Serving(s) = &self.role else { return false };
-        let part = s.peers.get(&learner).map(|peer| &peer.part);
+    pub(super) fn is_superseded(&self, learner: ReplicaId, copy: CopyId) -> bool {
+        let part = self.serving.peers.get(&learner).map(|peer| &peer.part);
         matches!(part, Some(Part::Copies(current)) if current.id != copy)
     }
 
-    /// Requests the log position of every learner whose state is unknown.
-    pub(super) fn probe_learners(&mut self, out: &mut Vec<Effect<P>>) {
-        let last = self.log.last();
-        let commit = self.commit;
-        let Role::Serving(s) = &self.role else { return };
-        let probed = s.peers.iter().filter(|(_, p)| matches!(p.part, Part::Probed));
-        for (&learner, _) in probed {
-            self.send(learner, FromPrimary::Commit { last, commit, copy: CopyId::NONE }, out);
-        }
-    }
-
-    /// Probes a learner again after the entries it needs were dropped from the log.
-    pub(super) fn probe_again(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
-        if let Some(peer) = self.peer_mut(learner).filter(|p| !matches!(p.part, Part::Member)) {
-            peer.part = Part::Probed;
-            self.probe_learners(out);
-        }
-    }
-
-    /// Starts a transfer to a learner. A member that needs a transfer is reported as damaged instead.
-    pub(super) fn start_copy(
-        &mut self,
-        now: Time,
-        learner: ReplicaId,
-        own: LearnerState,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        if self.peer_mut(learner).is_some_and(|peer| matches!(peer.part, Part::Member)) {
-            self.propose_lost(now, learner, true, out);
-        } else {
-            self.plan_transfer(learner, own, out);
-        }
-    }
-
     /// Replaces a running transfer with one that starts at the commit point.
-    pub(super) fn restart_transfer(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
-        if let Some(Peer { part: Part::Copies(copy), .. }) = self.peer_mut(learner) {
+    pub(super) fn restart(&mut self, learner: ReplicaId) {
+        if let Some(Peer { part: Part::Copies(copy), .. }) = self.serving.peers.get_mut(&learner) {
             let own = (copy.have, copy.missing.clone());
-            self.plan_transfer(learner, own, out);
+            self.plan(learner, own);
         }
     }
 
-    fn plan_transfer(&mut self, learner: ReplicaId, own: LearnerState, out: &mut Vec<Effect<P>>) {
-        let commit = self.commit;
-        let Role::Serving(s) = &mut self.role else { return };
-        let is_active = s.is_active(commit);
-        let Some(peer) = s.peers.get_mut(&learner) else { return };
+    /// Asks the driver for the list of chunks, with which the transfer then begins.
+    pub(super) fn plan(&mut self, learner: ReplicaId, own: LearnerState) {
+        let commit = self.log.commit;
+        let is_active = self.serving.is_active(commit);
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
+        assert!(peer.part != Part::Member, "INV-LOG: a transfer never resets a member's log");
         if !is_active || peer.aside {
             // Defer until the next probe. Before activation the learner may know a higher commit point than
             // this primary, and a transfer to a slow server would slow it further.
             peer.part = Part::Probed;
             return;
         }
-        s.copies = CopyId::after(s.copies, s.since);
+        self.serving.copies = CopyId::after(self.serving.copies, self.serving.since);
         peer.received = Sequence(0);
         peer.durable = Sequence(0);
         peer.flow.broken();
-        peer.part = Part::Copies(OutgoingTransfer::new(s.copies, own, commit));
-        out.push(Effect::PlanCopy { learner });
+        peer.part = Part::Copies(OutgoingTransfer::new(self.serving.copies, own, commit));
+        self.out.push(Effect::PlanCopy { learner });
     }
 
     /// Resends the entries after `last`, which the learner had no room for, and then the end of the transfer.
     /// Restarts the transfer if the log no longer has them.
-    pub(super) fn send_beside_copy(
+    pub(super) fn resend_entries(
         &mut self,
-        now: Time,
         (learner, id): (ReplicaId, CopyId),
         own: LearnerState,
         last: Position,
-        out: &mut Vec<Effect<P>>,
     ) {
-        let known = self.log.position(last.sequence) == Some(last);
+        let known = self.log.entries.position(last.sequence) == Some(last);
         let Some(copy) = self.copy_mut(learner, id) else { return };
         copy.ending = None;
         copy.lacks = Some(last.sequence);
         if !known {
-            self.start_copy(now, learner, own, out);
+            self.plan(learner, own);
             return;
         }
-        let Some(peer) = self.peer_mut(learner) else { return };
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
         peer.flow.again();
         peer.sent = last.sequence;
         peer.stall();
-        self.copy_progress(learner, out);
+        self.progress(learner);
     }
 
-    /// Handles an acknowledgement from an incomplete replica, which counts only for flow control. Starts a
-    /// new transfer if none is running.
-    pub(super) fn take_ack_of_filling(
-        &mut self,
-        now: Time,
-        learner: ReplicaId,
-        received: Sequence,
-        have: Sequence,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Some(peer) = self.peer_mut(learner) else { return };
-        match peer.part {
-            Part::Copies(_) => {
-                peer.flow.received(received);
-                self.trim_log();
-                self.serving_progress(now, out);
-            }
-            Part::Probed | Part::Follows | Part::Member => {
-                // If the learner has also lost chunks, it rejects this transfer and lists them.
-                self.start_copy(now, learner, (have, Vec::new()), out);
-            }
-        }
-    }
-
-    pub(super) fn copy_planned(
-        &mut self,
-        learner: ReplicaId,
-        chunks: Vec<(u32, Sequence)>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let commit = self.commit;
-        let at = self.committed();
-        let Some(peer) = self.peer_mut(learner) else { return };
+    /// Begins a planned transfer. `chunks` lists each allocated chunk with the sequence of its last change.
+    pub(super) fn begin(&mut self, learner: ReplicaId, chunks: Vec<(u32, Sequence)>) {
+        let commit = self.log.commit;
+        let at = self.log.committed();
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
         let Part::Copies(copy) = &mut peer.part else { return };
         if copy.begun {
             return;
@@ -279,31 +219,30 @@ impl<P: Clone> Replica<P> {
         peer.flow.near = true;
         let follow = copy.queue.iter().copied().collect();
         let live = chunks.into_iter().map(|(chunk, _)| chunk).collect();
-        self.send(learner, FromPrimary::CopyBegin { copy: id, at, have, live, follow }, out);
-        self.copy_progress(learner, out);
+        let message = FromPrimary::CopyBegin { copy: id, at, have, live, follow };
+        self.out.push(self.log.message(learner, message));
+        self.progress(learner);
     }
 
     /// Advances all outgoing transfers.
-    pub(super) fn copies_progress(&mut self, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &self.role else { return };
-        let copies = s.peers.iter().filter(|(_, p)| matches!(p.part, Part::Copies(_)));
+    pub(super) fn progress_all(&mut self) {
+        let copies = self.serving.peers.iter().filter(|(_, p)| matches!(p.part, Part::Copies(_)));
         let learners: Vec<_> = copies.map(|(&learner, _)| learner).collect();
         for learner in learners {
-            self.copy_progress(learner, out);
+            self.progress(learner);
         }
     }
 
     /// Sends committed entries, then requests a turn for the next chunk, or ends the transfer if none is
     /// left.
-    pub(super) fn copy_progress(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
-        self.push(learner, out);
-        let at = self.committed();
-        let applied = &self.applied;
-        let Role::Serving(s) = &mut self.role else { return };
+    fn progress(&mut self, learner: ReplicaId) {
+        self.flow_handler().push(learner);
+        let at = self.log.committed();
+        let applied = &self.log.applied;
         // Wait for activation: a transfer of the previous epoch may have sent payload-free entries beyond the
         // current commit point.
-        let may_end = s.is_active(self.commit);
-        let Some(peer) = s.peers.get_mut(&learner) else { return };
+        let may_end = self.serving.is_active(self.log.commit);
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
         let acknowledged = peer.acknowledged();
         let Part::Copies(copy) = &mut peer.part else { return };
         // Until the learner accepts entries again, sending the end would only trigger another resend.
@@ -315,51 +254,52 @@ impl<P: Clone> Replica<P> {
         }
         if !copy.queue.is_empty() {
             if copy.untaken.len() < WINDOW && peer.flow.wants_turn() {
-                out.push(Effect::AwaitTurn { learner });
+                self.out.push(Effect::AwaitTurn { learner });
             }
         } else if copy.untaken.is_empty() && may_end && has_room {
             copy.ending = Some(at);
             let message = FromPrimary::CopyEnd { copy: copy.id, at, applied: applied.save() };
-            self.send(learner, message, out);
+            self.out.push(self.log.message(learner, message));
         }
     }
 
     /// Reads the next chunk after the rate limiter has granted a turn.
-    pub(super) fn copy_next(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
-        self.push(learner, out);
-        let Some(peer) = self.peer_mut(learner) else { return };
+    pub(super) fn read_next(&mut self, learner: ReplicaId) {
+        self.flow_handler().push(learner);
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
         let Part::Copies(copy) = &mut peer.part else { return };
         // If the learner lags, its next acknowledgement resumes the transfer.
         if !copy.begun || copy.reading.is_some() || peer.sent < copy.cap {
             return;
         }
         if let Some(chunk) = copy.pop() {
+            assert!(copy.cap <= self.log.commit, "INV-LOG: an image has only committed entries");
             copy.reading = Some(chunk);
             copy.untaken.insert(chunk);
             let since = copy.unread.get(&chunk).copied();
-            out.push(Effect::ReadChunk { learner, copy: copy.id, chunk, since });
+            self.out.push(Effect::ReadChunk { learner, copy: copy.id, chunk, since });
         }
     }
 
-    pub(super) fn copy_read(
+    /// Sends the image of a chunk. Returns false if its transfer no longer waits for that read.
+    pub(super) fn send_image(
         &mut self,
-        now: Time,
         learner: ReplicaId,
         id: CopyId,
         (chunk, changed, image): (u32, Sequence, Option<P>),
-        out: &mut Vec<Effect<P>>,
-    ) {
+    ) -> bool {
         let Some(copy) = self.copy_mut(learner, id).filter(|c| c.reading == Some(chunk)) else {
-            return;
+            return false;
         };
         copy.reading = None;
         let at = copy.cap;
-        self.send(learner, FromPrimary::CopyChunk { copy: id, chunk, changed, at, image }, out);
-        self.serving_progress(now, out);
+        let message = FromPrimary::CopyChunk { copy: id, chunk, changed, at, image };
+        self.out.push(self.log.message(learner, message));
+        true
     }
 
     /// Requeues an unreadable chunk. The transfer resumes on the next tick, which avoids a tight retry loop.
-    pub(super) fn copy_unread(&mut self, now: Time, learner: ReplicaId, id: CopyId, chunk: u32) {
+    pub(super) fn requeue(&mut self, now: Time, learner: ReplicaId, id: CopyId, chunk: u32) {
         if let Some(copy) = self.copy_mut(learner, id).filter(|c| c.reading == Some(chunk)) {
             copy.reading = None;
             copy.untaken.remove(&chunk);
@@ -368,34 +308,22 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    pub(super) fn copy_taken(
-        &mut self,
-        learner: ReplicaId,
-        id: CopyId,
-        chunk: u32,
-        out: &mut Vec<Effect<P>>,
-    ) {
+    pub(super) fn image_taken(&mut self, learner: ReplicaId, id: CopyId, chunk: u32) {
         let Some(copy) = self.copy_mut(learner, id) else { return };
         if copy.untaken.remove(&chunk)
-            && let Some(peer) = self.peer_mut(learner)
+            && let Some(peer) = self.serving.peers.get_mut(&learner)
         {
             peer.image_stored();
         }
-        self.copy_progress(learner, out);
+        self.progress(learner);
     }
 
-    /// Switches a learner to log replication after it reports its transfer complete as of `at`.
-    pub(super) fn copy_completed(
-        &mut self,
-        now: Time,
-        learner: ReplicaId,
-        id: CopyId,
-        at: Position,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Some(peer) = self.peer_mut(learner) else { return };
+    /// Switches a learner to log replication after it reports its transfer complete as of `at`. Returns false if
+    /// the report concerns another transfer.
+    pub(super) fn complete(&mut self, learner: ReplicaId, id: CopyId, at: Position) -> bool {
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return false };
         if !matches!(&peer.part, Part::Copies(copy) if copy.id == id) {
-            return;
+            return false;
         }
         peer.part = Part::Follows;
         // The next entries use another connection, and would overtake those in flight. They therefore start after
@@ -403,154 +331,11 @@ impl<P: Clone> Replica<P> {
         peer.sent = peer.sent.min(peer.acknowledged().max(at.sequence));
         peer.flow.again_at_once();
         let sent = peer.sent;
-        let commit = self.commit;
-        let last = self.log.position(sent).unwrap_or(at);
-        self.send(learner, FromPrimary::Commit { last, commit, copy: CopyId::NONE }, out);
-        self.push(learner, out);
-        self.ask_leases(now, out);
-    }
-
-    // Learner side.
-
-    pub(super) fn begin_copy(
-        &mut self,
-        copy: CopyId,
-        (at, have): (Position, Sequence),
-        (live, follow): (Vec<u32>, Vec<u32>),
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let own_end = self.copying.unwrap_or(self.commit);
-        // Transfer ids increase, so an id at or below the current one is stale or duplicated.
-        if have > own_end || copy <= self.copy {
-            return;
-        }
-        if at.epoch > self.promised || at.sequence > SEQUENCE_MAX {
-            tracing::error!(replica = %self.id, segment = %self.segment, %at, "refusing a transfer that starts at an impossible position");
-            self.refuse(copy, out);
-            return;
-        }
-        if self.copy_ends {
-            self.begin_missed = Some(copy);
-            return;
-        }
-        if self.copying.is_none() && have < self.commit {
-            // This replica is complete and further ahead than the primary assumes. The message may be stale,
-            // and accepting it could move the replica backwards, so report the current position instead.
-            self.refuse(copy, out);
-            return;
-        }
-        let missed = |chunk: &u32| is_among(&self.lacks, *chunk) && !follow.contains(chunk);
-        if live.iter().any(missed) {
-            // The plan omits chunks that were lost locally, so list them for the primary.
-            self.ask_again(copy, None, out);
-            return;
-        }
-        let own = self.copying.is_none().then(|| self.freeze_point());
-        self.fail_waiters(Sequence(0), out);
-        self.log.reset(at);
-        self.destaged = at;
-        self.commit = at.sequence;
-        self.durable = at.sequence;
-        self.copying = Some(have);
-        self.copy = copy;
-        self.awaited = follow.iter().copied().collect();
-        if let Role::Following(following) = &mut self.role {
-            following.refused = false;
-            following.matched = at.sequence;
-            self.copied_from = Some(following.primary);
-        }
-        out.push(Effect::BeginCopy { at, have, live, follow, own });
-    }
-
-    pub(super) fn take_chunk(
-        &mut self,
-        copy: CopyId,
-        (chunk, changed, at, image): (u32, Sequence, Sequence, Option<P>),
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let is_filled = self.is_filled_by(copy);
-        if is_filled && self.commit <= at {
-            out.push(Effect::TakeChunk { copy, chunk, changed, at, image });
-            return;
-        }
-        // The image is older than the applied entries, or arrived before the start of its transfer.
-        let is_lost = if is_filled { self.awaited.contains(&chunk) } else { copy != self.copy };
-        if is_lost {
-            self.ask_again(copy, None, out);
-        }
-    }
-
-    /// Reports this replica's state after a transfer message was lost, because the primary would wait
-    /// forever. Unlike a refusal, this is sent every time and even without free space.
-    pub(super) fn ask_again(
-        &mut self,
-        copy: CopyId,
-        behind: Option<Position>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        // A missed transfer is requested once, after the previous transfer's end is durable.
-        if self.begin_missed == Some(copy) {
-            return;
-        }
-        let Role::Following(following) = &mut self.role else { return };
-        following.refused = true;
-        let primary = following.primary;
-        self.report_state(primary, copy, behind, out);
-    }
-
-    /// Whether `copy` is the current incoming transfer and its end has not arrived.
-    fn is_filled_by(&self, copy: CopyId) -> bool {
-        self.copying.is_some() && self.copy == copy && !self.copy_ends
-    }
-
-    pub(super) fn chunk_taken(&mut self, copy: CopyId, chunk: u32, out: &mut Vec<Effect<P>>) {
-        if !self.is_filled_by(copy) {
-            return;
-        }
-        self.awaited.remove(&chunk);
-        if let Some(primary) = self.copied_from {
-            self.send(primary, ToPrimary::CopyTaken { copy, chunk }, out);
-        }
-    }
-
-    pub(super) fn end_copy(
-        &mut self,
-        copy: CopyId,
-        at: Position,
-        applied: Past,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let ended = copy == self.copy && !self.is_filled_by(copy);
-        if ended {
-            return;
-        }
-        if copy != self.copy || !self.awaited.is_empty() || self.commit > at.sequence {
-            self.ask_again(copy, None, out);
-            return;
-        }
-        if !self.log.agrees(at) {
-            self.ask_again(copy, Some(self.log.last()), out);
-            return;
-        }
-        self.advance_commit(at.sequence, out);
-        self.applied = super::Applied::load(applied.clone(), at);
-        self.copy_ends = true;
-        out.push(Effect::EndCopy { at, applied });
-    }
-
-    pub(super) fn copy_ended(&mut self, at: Position, out: &mut Vec<Effect<P>>) {
-        self.copy_ends = false;
-        if self.copying.take().is_none() {
-            return;
-        }
-        self.lacks.clear();
-        // Drop the log up to here: some entries arrived without payload and must never be forwarded.
-        self.destaged(at);
-        if let Some(primary) = self.copied_from {
-            self.send(primary, ToPrimary::CopyEnded { copy: self.copy, at }, out);
-        }
-        if let Some(missed) = self.begin_missed.take() {
-            self.ask_again(missed, None, out);
-        }
+        let commit = self.log.commit;
+        let last = self.log.entries.position(sent).unwrap_or(at);
+        let probe = FromPrimary::Commit { last, commit, copy: CopyId::NONE };
+        self.out.push(self.log.message(learner, probe));
+        self.flow_handler().push(learner);
+        true
     }
 }

@@ -4,7 +4,7 @@
 
 use tidewater_proto::{ids::Epoch, locations::LEASE};
 
-use super::{Replica, Time};
+use super::{RecordView, Time};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ClientLease {
@@ -14,6 +14,20 @@ pub(super) struct ClientLease {
 }
 
 impl ClientLease {
+    /// The lease of a new primary. Grants are not replicated, so it assumes that its predecessor has just granted a lease.
+    pub(super) fn assumed(record: &RecordView, now: Time) -> Self {
+        let mut lease = Self::default();
+        // The first primary of a segment has no predecessor.
+        if record.epoch > Epoch(1) {
+            lease.grant(now);
+            let is_reported = record.active.is_some_and(|(_, token)| token == record.token);
+            if !is_reported {
+                lease.fence();
+            }
+        }
+        lease
+    }
+
     pub(super) fn grant(&mut self, now: Time) {
         self.leased_until = now.after(LEASE);
     }
@@ -26,21 +40,5 @@ impl ClientLease {
     /// Whether the holder of an older token may still read.
     pub(super) fn has_older_lease(&self, now: Time) -> bool {
         now < self.fenced_at
-    }
-}
-
-impl<P: Clone> Replica<P> {
-    /// The lease of a new primary. Grants are not replicated, so it assumes that its predecessor made one just now.
-    pub(super) fn assumed_client_lease(&self, now: Time) -> ClientLease {
-        let mut lease = ClientLease::default();
-        // The first primary of a segment has no predecessor.
-        if let Some(record) = self.record.as_ref().filter(|record| record.epoch > Epoch(1)) {
-            lease.grant(now);
-            let is_reported = record.active.is_some_and(|(_, token)| token == record.token);
-            if !is_reported {
-                lease.fence();
-            }
-        }
-        lease
     }
 }

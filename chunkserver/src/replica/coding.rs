@@ -16,8 +16,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Effect, Replica, RequestId, Role, Time,
-    requests::{PendingCompare, PendingWrite},
+    Effect, Replica, RequestId, Role,
+    requests::{PendingCompare, PendingWrite, RequestHandler},
 };
 
 /// Limits on the number and total payload of a segment's requests that wait for a thaw (INV-BOUND).
@@ -142,67 +142,45 @@ fn chunks_extent(chunks: &Range<u32>) -> Extent {
         .expect("only chunks of the segment are coded")
 }
 
-impl<P: Clone> Replica<P> {
-    /// The coded map as of the commit point. It is meaningless while the replica is being filled.
-    pub fn coded(&self) -> &CodedMap {
-        &self.applied.coded
-    }
-
-    /// The coded map as of the last entry, if this replica is serving.
-    pub(crate) fn coded_tail(&self) -> Option<&CodedMap> {
-        let Role::Serving(s) = &self.role else { return None };
-        Some(&s.coding.tail)
-    }
-
-    /// Applies the uncommitted entries to a copy of the committed map.
-    pub(super) fn replay_coded(&self) -> CodedMap {
-        let mut map = self.coded().clone();
-        self.uncommitted().for_each(|entry| map.apply(&entry.change));
-        map
-    }
-
-    pub(super) fn coding_event(
-        &mut self,
-        now: Time,
-        event: CodingEvent<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
+impl<P: Clone> RequestHandler<'_, P> {
+    pub(super) fn coding_event(&mut self, event: CodingEvent<P>) {
         match event {
             CodingEvent::Cut(base) => self.cut(base),
-            CodingEvent::Code { base, chunks } => self.code(now, base, chunks, out),
+            CodingEvent::Code { base, chunks } => self.code(base, chunks),
             CodingEvent::Thaw { id, chunk, base, data } => {
-                let (epoch, token) = self.credentials().unwrap_or_default();
+                let credentials = (self.serving.epoch, self.serving.token);
                 let change = Change::Write { extent: chunks_extent(&(chunk..chunk + 1)), data };
-                let write = PendingWrite::thaw(id, (epoch, token), base, change);
-                self.write_again(now, write, out);
+                let write = PendingWrite::thaw(id, credentials, base, change);
+                self.write_again(write);
             }
-            CodingEvent::ThawEnded { chunk, refusal } => self.thaw_ended(chunk, refusal, out),
+            CodingEvent::ThawEnded { chunk, refusal } => self.thaw_ended(chunk, refusal),
         }
     }
 
     /// The builder reads committed data, so the chunks of uncommitted entries count as changed.
     fn cut(&mut self, base: BaseId) {
         let mut changed = ChunkSet::default();
-        self.uncommitted().for_each(|entry| mark_changed(&mut changed, &entry.change));
-        if let Role::Serving(s) = &mut self.role {
-            s.coding.cut = Some(Box::new((base, changed)));
-        }
+        self.log.uncommitted().for_each(|entry| mark_changed(&mut changed, &entry.change));
+        self.serving.coding.cut = Some(Box::new((base, changed)));
     }
 
-    fn code(&mut self, now: Time, base: BaseId, chunks: Range<u32>, out: &mut Vec<Effect<P>>) {
-        let Some(epoch) = self.serves() else { return };
-        let (Role::Serving(s), Some(record)) = (&self.role, &self.record) else { return };
-        let Some((_, changed)) = s.coding.cut.as_deref().filter(|(cut, _)| *cut == base) else {
+    fn code(&mut self, base: BaseId, chunks: Range<u32>) {
+        if !self.serving.is_active(self.log.commit) {
+            return;
+        }
+        let Some((_, changed)) = self.serving.coding.cut.as_deref().filter(|(cut, _)| *cut == base)
+        else {
             return;
         };
-        if !record.ready_bases.contains(&(base, epoch)) {
+        if !self.record.ready_bases.contains(&(base, self.serving.epoch)) {
             return;
         }
         // A compare-and-write that has been accepted is sequenced without another look at the map.
-        let is_compared =
-            |chunk: u32| s.compares.iter().any(|compare| compare.extent.chunks().contains(&chunk));
+        let is_compared = |chunk: u32| {
+            self.serving.compares.iter().any(|compare| compare.extent.chunks().contains(&chunk))
+        };
         // A thaw writes every block, and so would replace the inherited ones with zeroes.
-        let chunks = chunks.filter(|&chunk| s.inheritance.tail.blocks(chunk).is_empty());
+        let chunks = chunks.filter(|&chunk| self.serving.inheritance.tail.blocks(chunk).is_empty());
         let mut runs: Vec<Range<u32>> = Vec::new();
         for chunk in chunks.filter(|&chunk| !changed.contains(chunk) && !is_compared(chunk)) {
             match runs.last_mut() {
@@ -211,40 +189,31 @@ impl<P: Clone> Replica<P> {
             }
         }
         for run in runs {
-            self.append_change(None, 0, Change::Code { extent: chunks_extent(&run), base }, out);
+            self.append_change(None, 0, Change::Code { extent: chunks_extent(&run), base });
         }
-        self.push_new(out);
-        self.serving_progress(now, out);
+        self.replicate();
     }
 
     /// Makes a request wait until `chunk` is no longer coded.
-    pub(super) fn freeze(
-        &mut self,
-        now: Time,
-        chunk: u32,
-        request: Frozen<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let is_full = self.no_room(now, &[chunk], out) == Some(Refusal::NoSpace);
-        let Role::Serving(s) = &mut self.role else { return };
-        let frozen = &mut s.coding.frozen;
+    pub(super) fn freeze(&mut self, chunk: u32, request: Frozen<P>) {
+        let is_full = self.no_room(&[chunk]) == Some(Refusal::NoSpace);
+        let frozen = &mut self.serving.coding.frozen;
         let bytes: u64 = frozen.iter().map(|(_, other)| other.payload_bytes()).sum();
         if is_full {
-            out.push(Effect::Reply(request.id(), Reply::Refused(Refusal::NoSpace)));
+            self.out.push(Effect::Reply(request.id(), Reply::Refused(Refusal::NoSpace)));
         } else if frozen.len() >= FROZEN_MAX || bytes + request.payload_bytes() > FROZEN_BYTES_MAX {
-            out.push(Effect::Reply(request.id(), Reply::Refused(Refusal::Busy)));
+            self.out.push(Effect::Reply(request.id(), Reply::Refused(Refusal::Busy)));
         } else {
             if frozen.iter().all(|(other, _)| *other != chunk) {
-                out.push(Effect::Coding(CodingEffect::Thaw(chunk)));
+                self.out.push(Effect::Coding(CodingEffect::Thaw(chunk)));
             }
             frozen.push((chunk, request));
         }
     }
 
     /// Resumes the requests whose chunk is no longer coded, checking their epoch, token and duplicate status again.
-    pub(super) fn release_frozen(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &mut self.role else { return };
-        let Coding { tail, frozen, .. } = &mut s.coding;
+    pub(super) fn release_frozen(&mut self) {
+        let Coding { tail, frozen, .. } = &mut self.serving.coding;
         if frozen.is_empty() {
             return;
         }
@@ -252,21 +221,33 @@ impl<P: Clone> Replica<P> {
         let thawed: Vec<_> = thawed.collect();
         for (_, request) in thawed {
             match request {
-                Frozen::Write(write) => self.write_again(now, write, out),
-                Frozen::Compare(compare, epoch) => self.compare_again(now, compare, epoch, out),
+                Frozen::Write(write) => self.write_again(write),
+                Frozen::Compare(compare, epoch) => self.compare_again(compare, epoch),
             }
         }
     }
 
-    fn thaw_ended(&mut self, chunk: u32, refusal: Option<Refusal>, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &mut self.role else { return };
-        let frozen = &mut s.coding.frozen;
+    fn thaw_ended(&mut self, chunk: u32, refusal: Option<Refusal>) {
+        let frozen = &mut self.serving.coding.frozen;
         if let Some(refusal) = refusal {
             for (_, request) in frozen.extract_if(.., |(other, _)| *other == chunk) {
-                out.push(Effect::Reply(request.id(), Reply::Refused(refusal.clone())));
+                self.out.push(Effect::Reply(request.id(), Reply::Refused(refusal.clone())));
             }
         } else if frozen.iter().any(|(other, _)| *other == chunk) {
-            out.push(Effect::Coding(CodingEffect::Thaw(chunk)));
+            self.out.push(Effect::Coding(CodingEffect::Thaw(chunk)));
         }
+    }
+}
+
+impl<P: Clone> Replica<P> {
+    /// The coded map as of the commit point. It is meaningless while the replica is being filled.
+    pub fn coded(&self) -> &CodedMap {
+        &self.log.applied.coded
+    }
+
+    /// The coded map as of the last entry, if this replica is serving.
+    pub(crate) fn coded_tail(&self) -> Option<&CodedMap> {
+        let Role::Serving(s) = &self.role else { return None };
+        Some(&s.coding.tail)
     }
 }

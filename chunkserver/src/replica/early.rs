@@ -65,7 +65,7 @@ impl<P: Clone> Replica<P> {
         {
             self.early.push(new);
         } else {
-            self.request(new.arrived, new.id, new.request, new.fresh, out);
+            self.request(new.arrived, new, out);
         }
     }
 
@@ -81,10 +81,21 @@ impl<P: Clone> Replica<P> {
         }
         for held in std::mem::take(&mut self.early) {
             if is_due(self, &held) {
-                self.request(now, held.id, held.request, held.fresh, out);
+                self.request(now, held, out);
             } else {
                 self.early.push(held);
             }
+        }
+    }
+
+    fn request(&mut self, now: Time, due: EarlyRequest<P>, out: &mut Vec<Effect<P>>) {
+        let EarlyRequest { id, request, fresh, .. } = due;
+        // The epoch and the fencing token are checked first, so that a refused request has no effect.
+        match self.admit(request.epoch, request.token) {
+            Ok(()) => {
+                self.if_serving(now, out, |s| s.request_handler().request(id, request, fresh));
+            }
+            Err(refusal) => out.push(Effect::Reply(id, Reply::Refused(refusal))),
         }
     }
 

@@ -13,12 +13,14 @@ use std::collections::VecDeque;
 use tidewater_proto::{
     entry::{Change, Entry},
     ids::{CopyId, Position, ReplicaId, Sequence},
-    peer::{Envelope, FromPrimary},
+    peer::FromPrimary,
 };
 
 use super::{
-    Effect, Replica, Role, Time,
-    serving::{CAUGHT_UP_ENTRIES, Part, Peer},
+    Effect, Replica, Role, Time, Timing,
+    catchup::OutgoingTransferHandler,
+    replicated_log::ReplicatedLog,
+    serving::{CAUGHT_UP_ENTRIES, Part, Peer, Serving},
 };
 
 /// Maximum unacknowledged bytes to a learner, or to a member during retransmission.
@@ -112,6 +114,11 @@ impl Flow {
         !std::mem::replace(&mut self.turn, true)
     }
 
+    /// Allows one turn's share of the backlog to be sent.
+    pub(super) fn credit_turn(&mut self) {
+        self.credit += TURN_BYTES;
+    }
+
     /// Clears the turn request. Returns whether there was one.
     pub(super) fn take_turn(&mut self) -> bool {
         std::mem::take(&mut self.turn)
@@ -164,36 +171,41 @@ impl Peer {
     }
 }
 
-impl<P: Clone> Replica<P> {
+/// Sends a serving primary's entries and probes to its peers. It only reads the log.
+pub(super) struct FlowHandler<'a, P> {
+    pub(super) serving: &'a mut Serving<P>,
+    pub(super) log: &'a ReplicatedLog<P>,
+    pub(super) out: &'a mut Vec<Effect<P>>,
+}
+
+impl<P: Clone> FlowHandler<'_, P> {
+    fn transfer_handler(&mut self) -> OutgoingTransferHandler<'_, P> {
+        OutgoingTransferHandler { serving: self.serving, log: self.log, out: self.out }
+    }
+
     /// Sends every peer the entries it was not sent yet.
-    pub(super) fn push_all(&mut self, out: &mut Vec<Effect<P>>) {
+    pub(super) fn push_all(&mut self) {
         for index in 0.. {
-            let Role::Serving(s) = &self.role else { return };
-            let Some(&peer) = s.peers.keys().nth(index) else { return };
-            self.push(peer, out);
+            let Some(&peer) = self.serving.peers.keys().nth(index) else { return };
+            self.push(peer);
         }
     }
 
     /// Sends a newly sequenced entry, and gives learners send credit of the same size.
-    pub(super) fn push_new(&mut self, out: &mut Vec<Effect<P>>) {
-        let weight = self.log.get(self.log.last().sequence).map_or(0, weight);
-        let Role::Serving(s) = &mut self.role else { return };
-        for peer in s.peers.values_mut().filter(|p| matches!(p.part, Part::Follows)) {
+    pub(super) fn push_new(&mut self) {
+        let weight = self.log.entries.get(self.log.entries.last().sequence).map_or(0, weight);
+        for peer in self.serving.peers.values_mut().filter(|p| matches!(p.part, Part::Follows)) {
             peer.flow.credit += weight;
         }
-        self.push_all(out);
+        self.push_all();
     }
 
     /// Sends a peer its unsent entries, as far as flow control allows.
-    pub(super) fn push(&mut self, to: ReplicaId, out: &mut Vec<Effect<P>>) {
-        let last = self.log.last().sequence;
-        let commit = self.commit;
-        let segment = self.segment;
-        let from = self.id;
-        let epoch = self.promised;
-        let Role::Serving(s) = &mut self.role else { return };
-        let adding = s.adding == Some(to);
-        let Some(peer) = s.peers.get_mut(&to) else { return };
+    pub(super) fn push(&mut self, to: ReplicaId) {
+        let last = self.log.entries.last().sequence;
+        let commit = self.log.commit;
+        let adding = self.serving.adding == Some(to);
+        let Some(peer) = self.serving.peers.get_mut(&to) else { return };
         let (upto, advertised, limited, copy) = match &mut peer.part {
             Part::Member => (last, commit, peer.refused.is_some(), CopyId::NONE),
             Part::Follows => (last, commit, !adding, CopyId::NONE),
@@ -204,16 +216,16 @@ impl<P: Clone> Replica<P> {
             }
             Part::Copies(_) | Part::Probed => return,
         };
-        let Some(mut previous) = self.log.position(peer.sent) else {
+        let Some(mut previous) = self.log.entries.position(peer.sent) else {
             // The log no longer has the next entry. This happens only to learners; members have all committed
             // entries.
-            self.probe_again(to, out);
+            self.probe_again(to);
             return;
         };
         let paced = limited && matches!(peer.part, Part::Follows);
         let full = peer.refused.is_some_and(|refused| refused.again);
         let mut must_restart = false;
-        for entry in self.log.above(peer.sent).take_while(|e| e.position.sequence <= upto) {
+        for entry in self.log.entries.above(peer.sent).take_while(|e| e.position.sequence <= upto) {
             let waits = peer.is_full() || full && !peer.flow.flight.is_empty();
             if limited && waits || paced && peer.flow.credit == 0 {
                 break;
@@ -232,63 +244,29 @@ impl<P: Clone> Replica<P> {
             }
             let position = entry.position;
             peer.sent = position.sequence;
-            let message = FromPrimary::Append { previous, entry, commit: advertised, copy }.into();
-            out.push(Effect::Send(Envelope { segment, from, to, epoch, message }));
+            let message = FromPrimary::Append { previous, entry, commit: advertised, copy };
+            self.out.push(self.log.message(to, message));
             previous = position;
         }
         if must_restart {
-            self.restart_transfer(to, out);
+            self.transfer_handler().restart(to);
         } else if peer.sent == upto {
             // A caught-up peer does not accumulate credit.
             peer.flow.credit = 0;
         } else if paced && !peer.is_full() && peer.flow.wants_turn() {
-            out.push(Effect::AwaitTurn { learner: to });
-        }
-    }
-
-    /// Bytes that `learner`'s next turn would send, if it is catching up from the log.
-    pub fn turn_bytes(&self, learner: ReplicaId) -> Option<u64> {
-        let Role::Serving(s) = &self.role else { return None };
-        let peer = s.peers.get(&learner).filter(|peer| matches!(peer.part, Part::Follows))?;
-        let add = |sum, entry| Some(sum + weight(entry)).filter(|&sum| sum < TURN_BYTES);
-        Some(self.log.above(peer.sent).try_fold(0, add).unwrap_or(TURN_BYTES))
-    }
-
-    /// The chunk that `learner`'s next turn would read, if it is receiving a transfer.
-    pub(crate) fn turn_chunk(&self, learner: ReplicaId) -> Option<u32> {
-        let Role::Serving(s) = &self.role else { return None };
-        let Part::Copies(copy) = &s.peers.get(&learner)?.part else { return None };
-        copy.peek()
-    }
-
-    /// Uses a turn from the rate limiter to send a learner more entries or its next chunk.
-    pub(super) fn turn(&mut self, now: Time, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &mut self.role else { return };
-        let Some(peer) = s.peers.get_mut(&learner) else { return };
-        if !peer.flow.take_turn() {
-            return;
-        }
-        match peer.part {
-            Part::Follows => {
-                peer.flow.credit += TURN_BYTES;
-                self.push(learner, out);
-                self.serving_progress(now, out);
-            }
-            Part::Copies(_) => self.copy_next(learner, out),
-            Part::Member | Part::Probed => {}
+            self.out.push(Effect::AwaitTurn { learner: to });
         }
     }
 
     /// Sends every peer its expected log position and the commit point, which also detects lost entries.
-    pub(super) fn probe(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let end = self.log.last();
-        let commit = self.commit;
-        let Role::Serving(s) = &mut self.role else { return };
-        s.probed_at = now;
-        s.announced = commit;
+    pub(super) fn probe(&mut self, now: Time) {
+        let end = self.log.entries.last();
+        let commit = self.log.commit;
+        self.serving.probed_at = now;
+        self.serving.announced = commit;
         let mut beyond = Vec::new();
         let mut probes: Vec<(ReplicaId, Position, Sequence, CopyId)> = Vec::new();
-        for (&peer, known) in &mut s.peers {
+        for (&peer, known) in &mut self.serving.peers {
             known.asked.get_or_insert(now);
             // A peer that is still being sent the log is asked only about the entries sent so far. Naming the end of the log
             // would always produce a mismatch.
@@ -302,100 +280,142 @@ impl<P: Clone> Replica<P> {
                 Part::Copies(copy) if copy.begun() => (copy.cap(), copy.id()),
                 Part::Copies(_) => continue,
             };
-            match self.log.position(known.sent) {
+            match self.log.entries.position(known.sent) {
                 Some(sent) => probes.push((peer, sent, advertised, copy)),
                 None => beyond.push(peer),
             }
         }
         for (peer, last, commit, copy) in probes {
-            self.send(peer, FromPrimary::Commit { last, commit, copy }, out);
+            self.out.push(self.log.message(peer, FromPrimary::Commit { last, commit, copy }));
         }
         // The log no longer reaches back to these learners' positions.
         for learner in beyond {
-            self.probe_again(learner, out);
+            self.probe_again(learner);
         }
     }
 
-    /// Drops the destaged entries up to `checkpoint`, retaining up to [`HELD_BYTES_MAX`] for learners.
-    pub(super) fn destaged(&mut self, checkpoint: Position) {
-        // The round began before a transfer restarted the log at a lower position.
-        if checkpoint.sequence > self.commit {
-            return;
+    /// Requests the log position of every learner whose state is unknown.
+    pub(super) fn probe_learners(&mut self) {
+        let last = self.log.entries.last();
+        let commit = self.log.commit;
+        let probed = self.serving.peers.iter().filter(|(_, p)| matches!(p.part, Part::Probed));
+        for (&learner, _) in probed {
+            let probe = FromPrimary::Commit { last, commit, copy: CopyId::NONE };
+            self.out.push(self.log.message(learner, probe));
         }
-        self.destaged = self.destaged.max(checkpoint);
-        let held = self.held_from();
-        let from = held.sequence;
-        let upto = self.destaged.sequence;
-        let entries = self.log.above(from).take_while(|e| e.position.sequence <= upto);
-        let bytes: u64 = entries.map(weight).sum();
-        self.log.advance_start(if bytes > HELD_BYTES_MAX { self.destaged } else { held });
     }
 
-    /// Drops retained entries that learners have now acknowledged.
-    pub(super) fn trim_log(&mut self) {
-        if self.log.start() < self.destaged {
-            let held = self.held_from();
-            self.log.advance_start(held);
+    /// Probes a learner again after the entries it needs were dropped from the log.
+    fn probe_again(&mut self, learner: ReplicaId) {
+        if let Some(peer) = self.serving.peers.get_mut(&learner).filter(|p| p.part != Part::Member)
+        {
+            peer.part = Part::Probed;
+            self.probe_learners();
         }
     }
 
     /// Marks the learners that are nearly caught up.
     pub(super) fn mark_near_learners(&mut self) {
-        let commit = self.commit;
-        let Role::Serving(s) = &mut self.role else { return };
+        let commit = self.log.commit;
         let far = |p: &&mut Peer| p.part.streams() && !p.aside && !p.flow.near && !p.is_stalled();
-        for peer in s.peers.values_mut().filter(far) {
+        for peer in self.serving.peers.values_mut().filter(far) {
             let from = peer.acknowledged();
-            let lacks = self.log.above(from).take_while(|e| e.position.sequence <= commit);
-            let known = self.log.position(from).is_some();
+            let lacks = self.log.entries.above(from).take_while(|e| e.position.sequence <= commit);
+            let known = self.log.entries.position(from).is_some();
             peer.flow.near = known && lacks.map(weight).sum::<u64>() <= NEAR_BYTES;
         }
     }
+}
 
-    /// Highest sequence that can commit without leaving a nearly caught-up learner behind. Ignores learners
-    /// that have no space or have made no progress for the silence timeout.
-    pub(super) fn commit_limit(&mut self, now: Time) -> Sequence {
-        let mut limit = Sequence(u64::MAX);
-        let timing = self.timing;
-        let Role::Serving(s) = &mut self.role else { return limit };
-        let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
-        for peer in s.peers.values_mut().filter(waited_for) {
-            let from = peer.acknowledged();
-            let mut bytes = 0;
-            let is_saturated = peer.is_saturated(&timing, now);
-            let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
-            // Small entries count for more, to keep the learner close enough for its promotion.
-            let is_promoted_next = is_saturated && matches!(peer.part, Part::Follows);
-            let weight_min = if is_promoted_next { 2 * bytes_max / CAUGHT_UP_ENTRIES } else { 0 };
-            let reached = self.log.above(from).take_while(|entry| {
-                bytes += weight(entry).max(weight_min);
-                bytes <= bytes_max
-            });
-            let reach = reached.last().map_or(from, |entry| entry.position.sequence);
-            let flow = &mut peer.flow;
-            if bytes <= bytes_max {
-                flow.awaited = None;
-                continue;
-            }
-            let awaited = flow.awaited.filter(|(at, _)| *at == from);
-            let (_, since) = *flow.awaited.insert(awaited.unwrap_or((from, now)));
-            if timing.unanswered(since, flow.starved_at, now) < timing.silence {
-                limit = limit.min(reach);
-            } else {
-                flow.near = false;
-                flow.awaited = None;
-                peer.stall();
-            }
+/// Highest sequence that can commit without leaving a nearly caught-up learner behind. Ignores learners
+/// that have no space or have made no progress for the silence timeout.
+pub(super) fn commit_limit<P>(
+    log: &ReplicatedLog<P>,
+    serving: &mut Serving<P>,
+    timing: &Timing,
+    now: Time,
+) -> Sequence {
+    let mut limit = Sequence(u64::MAX);
+    let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
+    for peer in serving.peers.values_mut().filter(waited_for) {
+        let from = peer.acknowledged();
+        let mut bytes = 0;
+        let is_saturated = peer.is_saturated(timing, now);
+        let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
+        // Small entries count for more, to keep the learner close enough for its promotion.
+        let is_promoted_next = is_saturated && matches!(peer.part, Part::Follows);
+        let weight_min = if is_promoted_next { 2 * bytes_max / CAUGHT_UP_ENTRIES } else { 0 };
+        let reached = log.entries.above(from).take_while(|entry| {
+            bytes += weight(entry).max(weight_min);
+            bytes <= bytes_max
+        });
+        let reach = reached.last().map_or(from, |entry| entry.position.sequence);
+        let flow = &mut peer.flow;
+        if bytes <= bytes_max {
+            flow.awaited = None;
+            continue;
         }
-        limit
+        let awaited = flow.awaited.filter(|(at, _)| *at == from);
+        let (_, since) = *flow.awaited.insert(awaited.unwrap_or((from, now)));
+        if timing.unanswered(since, flow.starved_at, now) < timing.silence {
+            limit = limit.min(reach);
+        } else {
+            flow.near = false;
+            flow.awaited = None;
+            peer.stall();
+        }
+    }
+    limit
+}
+
+/// Drops the destaged entries up to `checkpoint`, retaining up to [`HELD_BYTES_MAX`] for learners.
+pub(super) fn destaged<P>(
+    log: &mut ReplicatedLog<P>,
+    serving: Option<&Serving<P>>,
+    checkpoint: Position,
+) {
+    // The round began before a transfer restarted the log at a lower position.
+    if checkpoint.sequence > log.commit {
+        return;
+    }
+    log.destaged = log.destaged.max(checkpoint);
+    let held = serving.map_or(log.destaged, |serving| held_from(log, serving));
+    let from = held.sequence;
+    let upto = log.destaged.sequence;
+    let entries = log.entries.above(from).take_while(|e| e.position.sequence <= upto);
+    let bytes: u64 = entries.map(weight).sum();
+    log.entries.advance_start(if bytes > HELD_BYTES_MAX { log.destaged } else { held });
+}
+
+/// Drops retained entries that learners have now acknowledged.
+pub(super) fn trim_log<P>(log: &mut ReplicatedLog<P>, serving: &Serving<P>) {
+    if log.entries.start() < log.destaged {
+        let held = held_from(log, serving);
+        log.entries.advance_start(held);
+    }
+}
+
+/// Position from which the log is retained: the destaged point or the slowest learner's acknowledgement,
+/// whichever is lower.
+fn held_from<P>(log: &ReplicatedLog<P>, serving: &Serving<P>) -> Position {
+    let learners = serving.peers.values().filter(|p| p.part.streams() && !p.aside);
+    let acknowledged = learners.filter_map(|p| log.entries.position(p.acknowledged()));
+    acknowledged.chain([log.destaged]).min_by_key(|at| at.sequence).unwrap_or(log.destaged)
+}
+
+impl<P: Clone> Replica<P> {
+    /// Bytes that `learner`'s next turn would send, if it is catching up from the log.
+    pub fn turn_bytes(&self, learner: ReplicaId) -> Option<u64> {
+        let Role::Serving(s) = &self.role else { return None };
+        let peer = s.peers.get(&learner).filter(|peer| matches!(peer.part, Part::Follows))?;
+        let add = |sum, entry| Some(sum + weight(entry)).filter(|&sum| sum < TURN_BYTES);
+        Some(self.log.entries.above(peer.sent).try_fold(0, add).unwrap_or(TURN_BYTES))
     }
 
-    /// Position from which the log is retained: the destaged point or the slowest learner's acknowledgement,
-    /// whichever is lower.
-    fn held_from(&self) -> Position {
-        let Role::Serving(s) = &self.role else { return self.destaged };
-        let learners = s.peers.values().filter(|p| p.part.streams() && !p.aside);
-        let acknowledged = learners.filter_map(|p| self.log.position(p.acknowledged()));
-        acknowledged.chain([self.destaged]).min_by_key(|at| at.sequence).unwrap_or(self.destaged)
+    /// The chunk that `learner`'s next turn would read, if it is receiving a transfer.
+    pub(crate) fn turn_chunk(&self, learner: ReplicaId) -> Option<u32> {
+        let Role::Serving(s) = &self.role else { return None };
+        let Part::Copies(copy) = &s.peers.get(&learner)?.part else { return None };
+        copy.peek()
     }
 }

@@ -3,7 +3,7 @@
 
 use tidewater_proto::{entry::Change, erasure::ChunkSet, inherited::InheritedMap};
 
-use super::{Effect, Replica, Role, Time};
+use super::{Replica, Role, requests::RequestHandler};
 
 /// A serving primary's view of the inherited blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -12,31 +12,25 @@ pub(super) struct Inheritance {
     pub(super) tail: InheritedMap,
 }
 
+impl<P: Clone> RequestHandler<'_, P> {
+    pub(super) fn inherit(&mut self, chunks: Box<ChunkSet>) {
+        if self.serving.is_active(self.log.commit) {
+            self.append_change(None, 0, Change::Inherit { chunks });
+            self.replicate();
+        }
+    }
+}
+
 impl<P: Clone> Replica<P> {
     /// The inherited map as of the commit point. It is meaningless while the replica is being filled.
     #[doc(hidden)]
     pub fn inherited(&self) -> &InheritedMap {
-        &self.applied.inherited
+        &self.log.applied.inherited
     }
 
     /// The inherited map as of the last entry if this replica is serving, and otherwise as of the commit point.
     pub(crate) fn inherited_tail(&self) -> &InheritedMap {
         let Role::Serving(s) = &self.role else { return self.inherited() };
         &s.inheritance.tail
-    }
-
-    /// Builds a new primary's `Inheritance` from the committed map and the uncommitted entries.
-    pub(super) fn replay_inheritance(&self) -> Inheritance {
-        let mut inheritance = Inheritance { tail: self.inherited().clone() };
-        self.uncommitted().for_each(|entry| inheritance.tail.apply(&entry.change));
-        inheritance
-    }
-
-    pub(super) fn inherit(&mut self, now: Time, chunks: Box<ChunkSet>, out: &mut Vec<Effect<P>>) {
-        if self.serves().is_some() {
-            self.append_change(None, 0, Change::Inherit { chunks }, out);
-            self.push_new(out);
-            self.serving_progress(now, out);
-        }
     }
 }

@@ -6,7 +6,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{
-    Effect, Replica, Role, Time,
+    Replica, Role, Time,
     serving::{Part, Peer, Serving},
 };
 
@@ -14,7 +14,7 @@ impl<P: Clone> Replica<P> {
     /// Whether the driver may withhold ticks until the next event. A quiescent replica has no uncommitted
     /// entries. Ticking a quiescent primary makes it check its members.
     pub fn is_quiescent(&self, now: Time) -> bool {
-        if self.commit < self.log.last().sequence || !self.early.is_empty() {
+        if self.log.commit < self.log.entries.last().sequence || !self.early.is_empty() {
             return false;
         }
         match &self.role {
@@ -26,33 +26,25 @@ impl<P: Clone> Replica<P> {
     }
 
     fn is_primary_quiescent(&self, s: &Serving<P>, now: Time) -> bool {
+        let Some(record) = &self.record else { return false };
         let is_settled = |peer: &Peer| match peer.part {
             Part::Member => {
                 peer.asked.is_none() && peer.refused_since.is_none() && peer.refused.is_none()
             }
             // Passive learners have no timeouts and are not promoted.
             Part::Probed => peer.aside,
-            Part::Follows => peer.aside && peer.durable >= self.commit,
+            Part::Follows => peer.aside && peer.durable >= self.log.commit,
             Part::Copies(_) => false,
         };
         // Followers cannot destage an entry until they learn that it is committed.
-        s.announced == self.commit
+        s.announced == self.log.commit
             && s.reads.is_empty()
             && s.compares.is_empty()
             && s.adding.is_none()
             && s.peers.values().all(is_settled)
-            && !self.awaits_room()
+            && !s.awaits_room(self.room, record)
             // Reports and proposals can be lost, and only ticks repeat them.
-            && self.record.as_ref().is_some_and(|r| r.active == Some((s.epoch, s.token)))
+            && record.active == Some((s.epoch, s.token))
             && s.proposed_at.is_none_or(|at| now.since(at) >= self.timing.lease)
-    }
-
-    /// Requests leases unless a request is recent. Reads renew well before expiry, so only the first read
-    /// after a pause waits for the members.
-    pub(super) fn renew_leases(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &self.role else { return };
-        if s.leases.last_asked().is_none_or(|at| now.since(at) >= self.timing.renew) {
-            self.ask_leases(now, out);
-        }
     }
 }

@@ -17,11 +17,11 @@ impl<P: Clone> Replica<P> {
         if self.leads() {
             self.step_down(out);
         }
-        self.fail_waiters(Sequence(0), out);
+        self.log.fail_waiters(Sequence(0), out);
     }
 
     /// The end of the log that survived into `epoch`, once that epoch or a later one has been activated.
     pub(crate) fn surviving_log_end(&self, epoch: Epoch) -> Option<Sequence> {
-        self.applied.end_before(epoch)
+        self.log.applied.end_before(epoch)
     }
 }

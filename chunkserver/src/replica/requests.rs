@@ -6,14 +6,16 @@ use tidewater_proto::{
     entry::{Change, Entry},
     geometry::Extent,
     ids::{BaseId, Epoch, OpId, Position, Sequence, Token},
-    peer::{Action, Refusal, Reply, Request},
+    peer::{Action, Refusal, Reply, Request, Room},
 };
 
 use super::{
-    CodingEffect, Effect, Mark, Replica, RequestId, Role, Time, Waiter,
+    CodingEffect, Effect, Mark, RecordView, Replica, RequestId, Role, Time, Timing,
     applied::Seen,
     coding::Frozen,
-    serving::{Part, Serving},
+    flow::FlowHandler,
+    replicated_log::{ReplicatedLog, Waiter},
+    serving::{Part, Serving, ServingHandler},
 };
 
 /// Maximum writes waiting to commit.
@@ -86,65 +88,126 @@ impl<P> PendingWrite<P> {
     }
 }
 
-impl<P: Clone> Replica<P> {
-    pub(super) fn request(
-        &mut self,
-        now: Time,
-        id: RequestId,
-        request: Request<P>,
-        fresh: Vec<u32>,
-        out: &mut Vec<Effect<P>>,
-    ) {
+/// Returns the refusal for a request of `epoch`, which this replica does not serve.
+fn redirect(record: Option<&RecordView>, promised: Epoch, epoch: Epoch) -> Refusal {
+    match record {
+        Some(r) if r.epoch > epoch && r.epoch == promised => Refusal::WrongEpoch(r.route.clone()),
+        Some(_) | None => Refusal::NotPrimary,
+    }
+}
+
+impl<P> Serving<P> {
+    /// Checks that this primary is active in `epoch` and that `token` is current.
+    fn admit(
+        &self,
+        log: &ReplicatedLog<P>,
+        record: &RecordView,
+        epoch: Epoch,
+        token: Token,
+    ) -> Result<(), Refusal> {
+        if record.is_recovering {
+            return Err(Refusal::Busy);
+        }
+        if !self.is_active(log.commit) {
+            return Err(Refusal::Busy);
+        }
+        if epoch != self.epoch {
+            return Err(redirect(Some(record), log.promised, epoch));
+        }
+        match token.cmp(&self.token) {
+            std::cmp::Ordering::Less => Err(Refusal::Fenced(self.token)),
+            std::cmp::Ordering::Equal => Ok(()),
+            // The client's token is newer than the local record, which will be updated shortly.
+            std::cmp::Ordering::Greater => Err(Refusal::Busy),
+        }
+    }
+
+    /// Refuses everything that was not sequenced.
+    pub(super) fn refuse_all(mut self, record: Option<&RecordView>, out: &mut Vec<Effect<P>>) {
+        let reads = self.reads.into_iter().map(|r| r.id);
+        let compares = self.compares.into_iter().map(|other| other.id);
+        let blocked = self
+            .blocked_writes
+            .into_iter()
+            .chain(self.new_chunks.drain_crowded())
+            .map(|write| write.id);
+        let refusal = match record {
+            Some(r) if r.epoch > self.epoch => Refusal::WrongEpoch(r.route.clone()),
+            Some(_) | None => Refusal::NotPrimary,
+        };
+        for id in reads.chain(compares).chain(blocked).chain(self.coding.drain_frozen()) {
+            out.push(Effect::Reply(id, Reply::Refused(refusal.clone())));
+        }
+    }
+}
+
+/// Orders a serving primary's reads, and sequences its writes. `allocation`, `coding` and `inheritance` add the steps for
+/// their kinds of chunks.
+pub(super) struct RequestHandler<'a, P> {
+    pub(super) serving: &'a mut Serving<P>,
+    pub(super) log: &'a mut ReplicatedLog<P>,
+    pub(super) record: &'a RecordView,
+    pub(super) timing: &'a Timing,
+    /// The local server's allowance for new chunks.
+    pub(super) room: Room,
+    pub(super) now: Time,
+    pub(super) out: &'a mut Vec<Effect<P>>,
+}
+
+impl<P: Clone> RequestHandler<'_, P> {
+    fn serving_handler(&mut self) -> ServingHandler<'_, P> {
+        ServingHandler {
+            serving: self.serving,
+            log: self.log,
+            record: self.record,
+            timing: self.timing,
+            room: self.room,
+            now: self.now,
+            out: self.out,
+        }
+    }
+
+    /// Sends the entries that were just appended, and commits them if no other replica is required.
+    pub(super) fn replicate(&mut self) {
+        FlowHandler { serving: self.serving, log: self.log, out: self.out }.push_new();
+        self.serving_handler().progress();
+    }
+
+    /// Serves a request that [`Replica::admit`] has accepted.
+    pub(super) fn request(&mut self, id: RequestId, request: Request<P>, fresh: Vec<u32>) {
         let Request { epoch, token, op, lowest_open, action, .. } = request;
-        // The epoch and the fencing token are checked first, so that a refused request has no effect.
-        if let Err(refusal) = self.admit(epoch, token) {
-            out.push(Effect::Reply(id, Reply::Refused(refusal)));
-            return;
-        }
         // The lease is recorded before the read, because the client relies on it from the moment of the reply.
-        if id.has(Mark::GrantsLease)
-            && let Role::Serving(serving) = &mut self.role
-        {
-            serving.client_lease.grant(now);
+        if id.has(Mark::GrantsLease) {
+            self.serving.client_lease.grant(self.now);
         }
+        let write = |change, fresh| PendingWrite {
+            id,
+            op,
+            lowest_open,
+            epoch,
+            token,
+            change,
+            fresh,
+            thaws: None,
+        };
         match action {
-            Action::Read { extent } => self.read(now, id, ReadKind::Data(extent), extent, out),
-            Action::Extents { extent } => {
-                self.read(now, id, ReadKind::Extents(extent), extent, out);
-            }
-            Action::Flush { acked } => self.flush(now, id, acked, out),
+            Action::Read { extent } => self.read(id, ReadKind::Data(extent), extent),
+            Action::Extents { extent } => self.read(id, ReadKind::Extents(extent), extent),
+            Action::Flush { acked } => self.flush(id, acked),
             // The shard translates these into reads and writes.
             Action::ReadSnapshot { .. }
             | Action::MapSnapshot { .. }
             | Action::CopyUp { .. }
             | Action::Locate(_) => {
-                out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
+                self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
             }
             Action::Write { extent, data } => {
-                let change = Change::Write { extent, data };
-                self.write(
-                    now,
-                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
-                    out,
-                );
+                self.write(write(Change::Write { extent, data }, fresh))
             }
             Action::Zero { extent, discard } => {
-                let change = Change::Zero { extent, discard };
-                let fresh = Vec::new();
-                self.write(
-                    now,
-                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
-                    out,
-                );
+                self.write(write(Change::Zero { extent, discard }, Vec::new()))
             }
-            Action::Copy { from, to } => {
-                let change = Change::Copy { from, to };
-                self.write(
-                    now,
-                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
-                    out,
-                );
-            }
+            Action::Copy { from, to } => self.write(write(Change::Copy { from, to }, fresh)),
             Action::Compare { extent, expect, data } => {
                 // The comparison reads committed data, so it must wait for the overlapping writes that are already in the log.
                 let after = self.last_overlapping(extent);
@@ -161,93 +224,57 @@ impl<P: Clone> Replica<P> {
                     after,
                     comparing,
                 };
-                self.compare(now, compare, out);
+                self.compare(compare);
             }
-        }
-    }
-
-    /// Checks that this replica is the active primary of `epoch` and that `token` is current.
-    pub(crate) fn admit(&self, epoch: Epoch, token: Token) -> Result<(), Refusal> {
-        let route = || match &self.record {
-            Some(r) if r.epoch > epoch && r.epoch == self.promised => {
-                Refusal::WrongEpoch(r.route.clone())
-            }
-            Some(_) | None => Refusal::NotPrimary,
-        };
-        let Role::Serving(serving) = &self.role else {
-            return Err(if self.leads() { Refusal::Busy } else { route() });
-        };
-        if self.is_recovering() {
-            return Err(Refusal::Busy);
-        }
-        if !serving.is_active(self.commit) {
-            return Err(Refusal::Busy);
-        }
-        if epoch != serving.epoch {
-            return Err(route());
-        }
-        match token.cmp(&serving.token) {
-            std::cmp::Ordering::Less => Err(Refusal::Fenced(serving.token)),
-            std::cmp::Ordering::Equal => Ok(()),
-            // The client's token is newer than the local record, which will be updated shortly.
-            std::cmp::Ordering::Greater => Err(Refusal::Busy),
         }
     }
 
     /// The last uncommitted entry that shares a block with `extent`, or the commit point.
     fn last_overlapping(&self, extent: Extent) -> Sequence {
         self.log
-            .above(self.commit)
+            .uncommitted()
             .rev()
             .find(|e| e.change.extent().is_some_and(|x| x.shares_block(extent)))
-            .map_or(self.commit, |e| e.position.sequence)
+            .map_or(self.log.commit, |e| e.position.sequence)
     }
 
-    fn read(
-        &mut self,
-        now: Time,
-        id: RequestId,
-        kind: ReadKind,
-        extent: Extent,
-        out: &mut Vec<Effect<P>>,
-    ) {
+    fn read(&mut self, id: RequestId, kind: ReadKind, extent: Extent) {
         let after = self.last_overlapping(extent);
-        self.renew_leases(now, out);
-        self.park(now, ParkedRead { id, after, kind }, out);
+        self.serving_handler().renew_leases();
+        self.park(ParkedRead { id, after, kind });
     }
 
-    fn flush(&mut self, now: Time, id: RequestId, acked: Position, out: &mut Vec<Effect<P>>) {
-        if acked.sequence != Sequence(0) && !self.keeps(acked) {
-            out.push(Effect::Reply(id, Reply::Refused(Refusal::Lost)));
+    fn flush(&mut self, id: RequestId, acked: Position) {
+        if acked.sequence != Sequence(0) && !self.log.keeps(acked) {
+            self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Lost)));
             return;
         }
-        self.park(now, ParkedRead { id, after: acked.sequence, kind: ReadKind::Flush }, out);
+        self.park(ParkedRead { id, after: acked.sequence, kind: ReadKind::Flush });
     }
 
-    fn park(&mut self, now: Time, read: ParkedRead, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(serving) = &mut self.role else { return };
-        if serving.reads.len() >= READS_MAX {
-            out.push(Effect::Reply(read.id, Reply::Refused(Refusal::Busy)));
+    fn park(&mut self, read: ParkedRead) {
+        if self.serving.reads.len() >= READS_MAX {
+            self.out.push(Effect::Reply(read.id, Reply::Refused(Refusal::Busy)));
             return;
         }
-        serving.reads.push(read);
-        self.serve_reads(now, out);
+        self.serving.reads.push(read);
+        self.serve_reads();
     }
 
     /// Starts the reads and comparisons, and answers the flushes, whose commit and lease conditions are met.
-    pub(super) fn serve_reads(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let commit = self.commit;
-        let coded = &self.applied.coded;
-        let Role::Serving(serving) = &mut self.role else { return };
-        if serving.reads.is_empty() && serving.compares.is_empty() {
+    pub(super) fn serve_reads(&mut self) {
+        let commit = self.log.commit;
+        let coded = &self.log.applied.coded;
+        if self.serving.reads.is_empty() && self.serving.compares.is_empty() {
             return;
         }
+        assert!(self.serving.is_active(commit), "INV-LIN: only an active primary answers reads");
         // Without a lease, a newer primary may have committed writes that this one lacks. A flush returns no data, and needs none.
-        let leased = serving.has_lease(now);
-        serving.reads.retain(|read| {
+        let leased = self.serving.has_lease(self.now);
+        self.serving.reads.retain(|read| {
             let ready = read.after <= commit && (leased || read.kind == ReadKind::Flush);
             if ready {
-                out.push(match read.kind {
+                self.out.push(match read.kind {
                     ReadKind::Data(extent) if coded.overlaps(extent) => {
                         Effect::Coding(CodingEffect::Read(read.id, extent))
                     }
@@ -257,7 +284,7 @@ impl<P: Clone> Replica<P> {
                     ReadKind::Data(extent) => Effect::Read(read.id, extent),
                     ReadKind::Extents(extent) => Effect::Extents(read.id, extent),
                     ReadKind::Flush => {
-                        let epoch = serving.epoch;
+                        let epoch = self.serving.epoch;
                         let at = Position { epoch, sequence: commit };
                         Effect::Reply(read.id, Reply::Done(at))
                     }
@@ -266,77 +293,70 @@ impl<P: Clone> Replica<P> {
             !ready
         });
         // A comparison is a read too. It stays listed until its result arrives, which keeps overlapping writes waiting.
-        for compare in &mut serving.compares {
+        for compare in &mut self.serving.compares {
             if leased && !compare.comparing && compare.after <= commit {
                 compare.comparing = true;
                 let id = compare.id;
                 let extent = compare.extent;
                 let expect = compare.expect.clone();
-                out.push(Effect::Compare { id, extent, expect });
+                self.out.push(Effect::Compare { id, extent, expect });
             }
         }
     }
 
     /// Sequences a write, unless it is a duplicate or must wait for a thaw, a compare-and-write or space.
-    fn write(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
-        if self.is_duplicate(write.op, write.id, out) {
+    fn write(&mut self, write: PendingWrite<P>) {
+        if self.is_duplicate(write.op, write.id) {
             return;
         }
-        let is_inherited = |extent| self.inherited_tail().covers(extent);
+        let is_inherited = |extent| self.serving.inheritance.tail.covers(extent);
         if write.id.has(Mark::CopiesUp) && !write.change.extent().is_some_and(is_inherited) {
-            return out.push(Effect::Reply(write.id, Reply::Differs));
+            return self.out.push(Effect::Reply(write.id, Reply::Differs));
         }
         if matches!(write.change, Change::Copy { from, .. } if !self.is_stored_everywhere(from)) {
-            return out.push(Effect::Reply(write.id, Reply::Differs));
+            return self.out.push(Effect::Reply(write.id, Reply::Differs));
         }
-        let Some(write) = self.check_coded(now, write, out) else { return };
-        let waiting = self.waiters.len();
-        let Role::Serving(serving) = &mut self.role else { return };
+        let Some(write) = self.check_coded(write) else { return };
+        let waiting = self.log.waiters.len();
+        let Serving { compares, blocked_writes, .. } = self.serving;
         let extent = write.change.extent();
-        let blocked = extent
-            .is_some_and(|x| serving.compares.iter().any(|other| other.extent.shares_block(x)));
-        if waiting >= WAITERS_MAX || (blocked && serving.blocked_writes.len() >= COMPARE_QUEUE_MAX)
-        {
-            out.push(Effect::Reply(write.id, Reply::Refused(Refusal::Busy)));
+        let blocked = extent.is_some_and(|x| compares.iter().any(|c| c.extent.shares_block(x)));
+        if waiting >= WAITERS_MAX || (blocked && blocked_writes.len() >= COMPARE_QUEUE_MAX) {
+            self.out.push(Effect::Reply(write.id, Reply::Refused(Refusal::Busy)));
             return;
         }
         if blocked {
-            serving.blocked_writes.push(write);
+            blocked_writes.push(write);
             return;
         }
-        if let Some(write) = self.find_room(now, write, out) {
-            self.sequence(now, write, out);
+        if let Some(write) = self.find_room(write) {
+            self.sequence(write);
         }
     }
 
     /// Whether each replica that applies the next entry will find the chunk's contents in its own store. During a
     /// transfer, the learner's image of the chunk may be absent or newer.
     fn is_stored_everywhere(&self, chunk: u32) -> bool {
-        let Role::Serving(serving) = &self.role else { return false };
-        let has_transfer = serving.peers.values().any(|peer| matches!(peer.part, Part::Copies(_)));
+        let has_transfer =
+            self.serving.peers.values().any(|peer| matches!(peer.part, Part::Copies(_)));
         !has_transfer
-            && serving.coding.tail.base_of(chunk).is_none()
-            && serving.inheritance.tail.blocks(chunk).is_empty()
+            && self.serving.coding.tail.base_of(chunk).is_none()
+            && self.serving.inheritance.tail.blocks(chunk).is_empty()
     }
 
     /// Returns the write unless it must wait for a thaw, or is a thaw that would undo a newer change.
-    fn check_coded(
-        &mut self,
-        now: Time,
-        mut write: PendingWrite<P>,
-        out: &mut Vec<Effect<P>>,
-    ) -> Option<PendingWrite<P>> {
-        let tail = self.coded_tail()?;
+    fn check_coded(&mut self, mut write: PendingWrite<P>) -> Option<PendingWrite<P>> {
+        let tail = &self.serving.coding.tail;
         let extent = write.change.extent()?;
         if write.thaws.is_some() && write.thaws != tail.base_of(extent.chunks().start) {
-            out.push(Effect::Reply(write.id, Reply::Differs));
+            self.out.push(Effect::Reply(write.id, Reply::Differs));
             return None;
         }
         if !tail.overlaps(extent) {
             return Some(write);
         }
         if let Some(chunk) = tail.partly_covered(extent) {
-            self.freeze(now, chunk, Frozen::Write(write), out);
+            self.freeze(chunk, Frozen::Write(write));
             return None;
         }
         // The write needs a new slot, even if the store has not yet freed the old one.
@@ -347,159 +367,142 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Resumes a held write, checking its epoch, token and duplicate status again.
-    pub(super) fn write_again(
-        &mut self,
-        now: Time,
-        write: PendingWrite<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        match self.admit(write.epoch, write.token) {
-            Ok(()) => self.write(now, write, out),
-            Err(refusal) => out.push(Effect::Reply(write.id, Reply::Refused(refusal))),
+    pub(super) fn write_again(&mut self, write: PendingWrite<P>) {
+        match self.serving.admit(self.log, self.record, write.epoch, write.token) {
+            Ok(()) => self.write(write),
+            Err(refusal) => self.out.push(Effect::Reply(write.id, Reply::Refused(refusal))),
         }
     }
 
-    fn sequence(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
+    fn sequence(&mut self, write: PendingWrite<P>) {
         let PendingWrite { id, op, lowest_open, epoch, token, change, fresh, .. } = write;
-        let is_recovering = self.is_recovering();
-        let sequence = self.log.last().sequence.next();
-        let Role::Serving(serving) = &mut self.role else { return };
+        let sequence = self.log.entries.last().sequence.next();
         // Rule 2: every caller has just validated the write, however long it had waited.
-        assert_eq!(epoch, serving.epoch, "INV-EPOCH: a write is sequenced in its own epoch");
-        assert_eq!(token, serving.token, "INV-FENCE: a sequenced write has the current token");
-        assert!(!is_recovering, "INV-FLOOR: a recovering set sequences no write");
-        serving.new_chunks.sequenced(&fresh, sequence);
-        let position = Position { epoch: serving.epoch, sequence };
+        assert_eq!(epoch, self.serving.epoch, "INV-EPOCH: a write is sequenced in its own epoch");
+        assert_eq!(token, self.serving.token, "INV-FENCE: a sequenced write has the current token");
+        assert!(!self.record.is_recovering, "INV-FLOOR: a recovering set sequences no write");
+        self.serving.new_chunks.sequenced(&fresh, sequence);
+        let position = Position { epoch: self.serving.epoch, sequence };
         let op = Some(op).filter(|op| *op != OpId::INTERNAL);
-        self.waiters.push_back(Waiter { at: position, id });
-        self.append_change(op, lowest_open, change, out);
-        self.push_new(out);
-        self.serving_progress(now, out);
-        self.release_frozen(now, out);
+        self.log.waiters.push_back(Waiter { at: position, id });
+        self.append_change(op, lowest_open, change);
+        self.replicate();
+        self.release_frozen();
     }
 
     /// Appends a change to the primary's log, under the current epoch and token.
-    pub(super) fn append_change(
-        &mut self,
-        op: Option<OpId>,
-        lowest_open: u64,
-        change: Change<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let sequence = self.log.last().sequence.next();
-        let Role::Serving(serving) = &mut self.role else { return };
-        serving.coding.sequenced(&change);
-        serving.inheritance.tail.apply(&change);
-        let position = Position { epoch: serving.epoch, sequence };
-        let entry = Entry { position, token: serving.token, op, lowest_open, change };
-        self.append(entry, out);
+    pub(super) fn append_change(&mut self, op: Option<OpId>, lowest_open: u64, change: Change<P>) {
+        let sequence = self.log.entries.last().sequence.next();
+        self.serving.coding.sequenced(&change);
+        self.serving.inheritance.tail.apply(&change);
+        let position = Position { epoch: self.serving.epoch, sequence };
+        let entry = Entry { position, token: self.serving.token, op, lowest_open, change };
+        self.log.append(entry, self.out);
     }
 
     /// Detects a retry (rule 9) and either answers it or makes it wait for the original entry. Returns false
     /// for a new operation.
-    fn is_duplicate(&mut self, op: OpId, id: RequestId, out: &mut Vec<Effect<P>>) -> bool {
+    fn is_duplicate(&mut self, op: OpId, id: RequestId) -> bool {
         if op == OpId::INTERNAL {
             return false;
         }
-        match self.applied.seen(op) {
+        match self.log.applied.seen(op) {
             Seen::At(position) => {
-                out.push(Effect::Reply(id, Reply::Done(position)));
+                self.out.push(Effect::Reply(id, Reply::Done(position)));
                 return true;
             }
             Seen::Forgotten => {
-                out.push(Effect::Reply(id, Reply::Refused(Refusal::Old)));
+                self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Old)));
                 return true;
             }
             Seen::New => {}
         }
-        let first = self.log.above(self.commit).find(|e| e.op == Some(op));
+        let first = self.log.uncommitted().find(|e| e.op == Some(op));
         let Some(at) = first.map(|e| e.position) else {
             return false;
         };
-        if self.waiters.len() >= WAITERS_MAX {
-            out.push(Effect::Reply(id, Reply::Refused(Refusal::Busy)));
+        if self.log.waiters.len() >= WAITERS_MAX {
+            self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Busy)));
             return true;
         }
-        let place = self.waiters.partition_point(|w| w.at.sequence <= at.sequence);
-        self.waiters.insert(place, Waiter { at, id });
+        let place = self.log.waiters.partition_point(|w| w.at.sequence <= at.sequence);
+        self.log.waiters.insert(place, Waiter { at, id });
         true
     }
 
-    fn compare(&mut self, now: Time, compare: PendingCompare<P>, out: &mut Vec<Effect<P>>) {
-        if self.is_duplicate(compare.op, compare.id, out) {
+    fn compare(&mut self, compare: PendingCompare<P>) {
+        if self.is_duplicate(compare.op, compare.id) {
             return;
         }
-        let Role::Serving(serving) = &mut self.role else { return };
-        if let Some(chunk) = serving.coding.tail.partly_covered(compare.extent) {
-            let request = Frozen::Compare(compare, serving.epoch);
-            return self.freeze(now, chunk, request, out);
+        if let Some(chunk) = self.serving.coding.tail.partly_covered(compare.extent) {
+            let request = Frozen::Compare(compare, self.serving.epoch);
+            return self.freeze(chunk, request);
         }
         let blocked =
-            serving.compares.iter().any(|other| other.extent.shares_block(compare.extent));
-        if blocked || serving.compares.len() >= COMPARE_QUEUE_MAX {
-            out.push(Effect::Reply(compare.id, Reply::Refused(Refusal::Busy)));
+            self.serving.compares.iter().any(|other| other.extent.shares_block(compare.extent));
+        if blocked || self.serving.compares.len() >= COMPARE_QUEUE_MAX {
+            self.out.push(Effect::Reply(compare.id, Reply::Refused(Refusal::Busy)));
             return;
         }
-        if let Some(refusal) = self.no_room(now, &compare.fresh, out) {
-            out.push(Effect::Reply(compare.id, Reply::Refused(refusal)));
+        if let Some(refusal) = self.no_room(&compare.fresh) {
+            self.out.push(Effect::Reply(compare.id, Reply::Refused(refusal)));
             return;
         }
-        let Role::Serving(serving) = &mut self.role else { return };
-        serving.compares.push(compare);
-        self.renew_leases(now, out);
-        self.serve_reads(now, out);
+        self.serving.compares.push(compare);
+        self.serving_handler().renew_leases();
+        self.serve_reads();
     }
 
     /// Resumes a compare-and-write that has waited for a thaw.
-    pub(super) fn compare_again(
-        &mut self,
-        now: Time,
-        compare: PendingCompare<P>,
-        epoch: Epoch,
-        out: &mut Vec<Effect<P>>,
-    ) {
+    pub(super) fn compare_again(&mut self, compare: PendingCompare<P>, epoch: Epoch) {
         let after = self.last_overlapping(compare.extent);
-        match self.admit(epoch, compare.token) {
-            Ok(()) => self.compare(now, PendingCompare { after, ..compare }, out),
-            Err(refusal) => out.push(Effect::Reply(compare.id, Reply::Refused(refusal))),
+        match self.serving.admit(self.log, self.record, epoch, compare.token) {
+            Ok(()) => self.compare(PendingCompare { after, ..compare }),
+            Err(refusal) => self.out.push(Effect::Reply(compare.id, Reply::Refused(refusal))),
         }
     }
 
-    pub(super) fn compared(
-        &mut self,
-        now: Time,
-        id: RequestId,
-        equal: bool,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Role::Serving(serving) = &mut self.role else { return };
+    pub(super) fn compared(&mut self, id: RequestId, equal: bool) {
         let Some(place) =
-            serving.compares.iter().position(|other| other.id == id && other.comparing)
+            self.serving.compares.iter().position(|other| other.id == id && other.comparing)
         else {
             return;
         };
-        let compare = serving.compares.remove(place);
-        let blocked = std::mem::take(&mut serving.blocked_writes);
-        let epoch = serving.epoch;
-        let token = serving.token;
+        let compare = self.serving.compares.remove(place);
+        let blocked = std::mem::take(&mut self.serving.blocked_writes);
+        let epoch = self.serving.epoch;
+        let token = self.serving.token;
         // The token and the free space are checked again, because both may have changed while the store was reading.
-        match (equal, self.no_room(now, &compare.fresh, out)) {
+        match (equal, self.no_room(&compare.fresh)) {
             (true, _) if compare.token < token => {
-                out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
+                self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
             }
             (true, None) => {
                 let PendingCompare { id, op, lowest_open, extent, data, fresh, .. } = compare;
                 let change = Change::Write { extent, data };
                 let write =
                     PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None };
-                self.sequence(now, write, out);
+                self.sequence(write);
             }
-            (true, Some(refusal)) => out.push(Effect::Reply(id, Reply::Refused(refusal))),
-            (false, _) => out.push(Effect::Reply(id, Reply::Differs)),
+            (true, Some(refusal)) => self.out.push(Effect::Reply(id, Reply::Refused(refusal))),
+            (false, _) => self.out.push(Effect::Reply(id, Reply::Differs)),
         }
         // Blocked writes resume only now, so that none gets between the comparison and its write.
         for write in blocked {
-            self.write_again(now, write, out);
+            self.write_again(write);
+        }
+    }
+}
+
+impl<P: Clone> Replica<P> {
+    /// Checks that this replica is the active primary of `epoch` and that `token` is current.
+    pub(crate) fn admit(&self, epoch: Epoch, token: Token) -> Result<(), Refusal> {
+        match (&self.role, self.record.as_ref()) {
+            (Role::Serving(serving), Some(record)) => {
+                serving.admit(&self.log, record, epoch, token)
+            }
+            _ if self.leads() => Err(Refusal::Busy),
+            (_, record) => Err(redirect(record, self.log.promised, epoch)),
         }
     }
 
@@ -526,24 +529,6 @@ impl<P: Clone> Replica<P> {
         if let Role::Serving(serving) = &mut self.role {
             let ids = serving.reads.drain(..).map(|read| read.id);
             out.extend(ids.map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
-        }
-    }
-
-    /// Refuses everything that was not sequenced.
-    pub(super) fn refuse_all(&mut self, mut serving: Serving<P>, out: &mut Vec<Effect<P>>) {
-        let reads = serving.reads.into_iter().map(|r| r.id);
-        let compares = serving.compares.into_iter().map(|other| other.id);
-        let blocked = serving
-            .blocked_writes
-            .into_iter()
-            .chain(serving.new_chunks.drain_crowded())
-            .map(|write| write.id);
-        let refusal = match &self.record {
-            Some(r) if r.epoch > serving.epoch => Refusal::WrongEpoch(r.route.clone()),
-            Some(_) | None => Refusal::NotPrimary,
-        };
-        for id in reads.chain(compares).chain(blocked).chain(serving.coding.drain_frozen()) {
-            out.push(Effect::Reply(id, Reply::Refused(refusal.clone())));
         }
     }
 }

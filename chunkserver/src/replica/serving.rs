@@ -4,21 +4,23 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{
+    entry::{Change, Entry},
     ids::{CopyId, Epoch, Position, ReplicaId, Sequence, Token},
     peer::{FromPrimary, Room, ToPrimary},
     record::Durability,
 };
 
 use super::{
-    Effect, Reason, Replica, Role, Time, Timing,
+    Effect, Reason, RecordView, Time, Timing,
     allocation::NewChunks,
-    catchup::OutgoingTransfer,
+    catchup::{LearnerState, OutgoingTransfer, OutgoingTransferHandler},
     client_lease::ClientLease,
     coding::Coding,
-    flow::Flow,
+    flow::{self, Flow, FlowHandler},
     inheritance::Inheritance,
     lease::Holder,
-    requests::{ParkedRead, PendingCompare, PendingWrite},
+    replicated_log::ReplicatedLog,
+    requests::{ParkedRead, PendingCompare, PendingWrite, RequestHandler},
     room,
 };
 
@@ -203,6 +205,11 @@ impl<P> Serving<P> {
         self.peers.insert(replica, peer);
     }
 
+    /// Whether this primary may serve `epoch` without activation, because no other primary can have served in between.
+    pub(super) fn may_continue_in(&self, epoch: Epoch) -> bool {
+        self.epoch == epoch || self.epoch.next() == epoch
+    }
+
     /// Whether the activation is committed.
     pub(super) fn is_active(&self, commit: Sequence) -> bool {
         commit >= self.activation
@@ -260,20 +267,70 @@ impl<P> Serving<P> {
     }
 }
 
-impl<P: Clone> Replica<P> {
+/// Handles a serving primary's timers and its peers' replies. It commits entries, keeps the leases, and proposes set changes
+/// for peers that fail or catch up.
+pub(super) struct ServingHandler<'a, P> {
+    pub(super) serving: &'a mut Serving<P>,
+    pub(super) log: &'a mut ReplicatedLog<P>,
+    pub(super) record: &'a RecordView,
+    pub(super) timing: &'a Timing,
+    /// The local server's allowance for new chunks.
+    pub(super) room: Room,
+    pub(super) now: Time,
+    pub(super) out: &'a mut Vec<Effect<P>>,
+}
+
+impl<P: Clone> ServingHandler<'_, P> {
+    pub(super) fn request_handler(&mut self) -> RequestHandler<'_, P> {
+        RequestHandler {
+            serving: self.serving,
+            log: self.log,
+            record: self.record,
+            timing: self.timing,
+            room: self.room,
+            now: self.now,
+            out: self.out,
+        }
+    }
+
+    pub(super) fn transfer_handler(&mut self) -> OutgoingTransferHandler<'_, P> {
+        OutgoingTransferHandler { serving: self.serving, log: self.log, out: self.out }
+    }
+
+    fn flow_handler(&mut self) -> FlowHandler<'_, P> {
+        FlowHandler { serving: self.serving, log: self.log, out: self.out }
+    }
+
+    /// Appends the epoch's first entry after the adopted tail. Committing that entry commits the tail too.
+    pub(super) fn begin(&mut self) {
+        let Serving { epoch, token, activation, .. } = *self.serving;
+        if token > self.log.token_durable {
+            // The token was raised during activation. Persist it now, because no further record may arrive.
+            self.log.promise(epoch, token, self.out);
+        }
+        let position = Position { epoch, sequence: activation };
+        let first = Entry { position, token, op: None, lowest_open: 0, change: Change::Activate };
+        self.log.append(first, self.out);
+        self.ask_leases();
+        self.flow_handler().push_all();
+        self.flow_handler().probe_learners();
+        self.progress();
+    }
+
     /// Applies a new record in which this replica remains primary, in the same epoch or the next.
-    pub(super) fn reconfigure(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let epoch = self.promised;
-        let commit = self.commit;
-        let last = self.log.last().sequence;
-        let Some(record) = &self.record else { return };
+    pub(super) fn reconfigure(&mut self) {
+        let epoch = self.log.promised;
+        let commit = self.log.commit;
+        let last = self.log.entries.last().sequence;
+        let record = self.record;
         let token = record.token;
         let record_epoch = record.epoch;
-        let Role::Serving(s) = &mut self.role else { return };
+        let s = &mut *self.serving;
+        assert!(s.may_continue_in(epoch), "INV-EPOCH: a skipped epoch requires an activation");
         let members = &record.members;
         let learners = &record.learners;
         s.peers.retain(|r, _| members.contains(r) || learners.contains(r));
-        for &replica in members.iter().filter(|r| **r != self.id) {
+        for &replica in members.iter().filter(|r| **r != self.log.id) {
             match s.peers.get_mut(&replica) {
                 Some(peer) => peer.part = Part::Member,
                 None => s.add_member(replica, commit),
@@ -314,146 +371,106 @@ impl<P: Clone> Replica<P> {
             s.client_lease.fence();
             s.reported_at = None;
         }
-        if token > self.token_durable && record_epoch == self.promised {
-            self.promise(epoch, token, out);
+        if token > self.log.token_durable && record_epoch == self.log.promised {
+            self.log.promise(epoch, token, self.out);
         }
-        self.ask_leases(now, out);
-        self.push_all(out);
-        self.probe_learners(out);
-        self.probe(now, out);
-        self.serving_progress(now, out);
-        self.resume_allocations(now, out);
+        self.ask_leases();
+        self.flow_handler().push_all();
+        self.flow_handler().probe_learners();
+        self.probe();
+        self.progress();
+        self.request_handler().resume_allocations();
     }
 
-    /// Stops serving, returns the leases and refuses unsequenced requests. Sequenced writes keep waiting,
-    /// because the next primary may commit them.
-    pub(super) fn step_down(&mut self, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(serving) = std::mem::replace(&mut self.role, Role::Idle) else {
-            return;
-        };
-        let number = serving.leases.last_number();
-        self.lease_numbers = number;
-        for &peer in serving.peers.keys() {
-            self.send(peer, FromPrimary::LeaseReturn { number }, out);
-        }
-        self.refuse_all(*serving, out);
-    }
-
-    pub(super) fn ask_leases(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &mut self.role else { return };
-        let number = s.leases.ask(now);
-        let mut granters = Vec::with_capacity(s.peers.len());
-        for (&replica, peer) in &mut s.peers {
+    fn ask_leases(&mut self) {
+        let number = self.serving.leases.ask(self.now);
+        let mut granters = Vec::with_capacity(self.serving.peers.len());
+        for (&replica, peer) in &mut self.serving.peers {
             // On a saturated link, a learner's probes can wait behind its data for longer than any timeout. A lease
             // request passes that data, and its reply shows that the learner exists.
             let is_delayed =
                 peer.asked.is_some_and(|at| peer.link_progress_at > at.after(self.timing.silence));
             if is_delayed || matches!(peer.part, Part::Member | Part::Follows) {
-                peer.asked.get_or_insert(now);
+                peer.asked.get_or_insert(self.now);
                 granters.push(replica);
             }
         }
         for granter in granters {
-            self.send(granter, FromPrimary::LeaseAsk { number }, out);
+            self.out.push(self.log.message(granter, FromPrimary::LeaseAsk { number }));
         }
     }
 
-    pub(super) fn receive_as_leader(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        epoch: Epoch,
-        message: ToPrimary<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        if let (ToPrimary::Stale, true) = (&message, epoch > self.promised) {
-            // A newer epoch exists, so stop serving. The next record will name its primary.
-            self.promise(epoch, self.token_durable, out);
-            self.step_down(out);
+    /// Requests leases unless a request is recent. Reads renew well before expiry, so only the first read
+    /// after a pause waits for the members.
+    pub(super) fn renew_leases(&mut self) {
+        if self.serving.leases.last_asked().is_none_or(|at| self.now.since(at) >= self.timing.renew)
+        {
+            self.ask_leases();
+        }
+    }
+
+    /// Handles a peer's reply, if it belongs to an epoch of this primary's uninterrupted term.
+    pub(super) fn receive(&mut self, from: ReplicaId, epoch: Epoch, message: &ToPrimary<P>) {
+        if epoch < self.serving.since || epoch > self.serving.epoch {
             return;
         }
-        match &mut self.role {
-            Role::Activating(a) if a.epoch == epoch => {
-                self.receive_as_activating(now, from, message, out);
-            }
-            Role::Serving(s) if epoch >= s.since && epoch <= s.epoch => {
-                let Some(peer) = s.peers.get_mut(&from) else { return };
-                peer.asked = None;
-                peer.refused_since = None;
-                // A keepalive means that the learner acknowledges nothing until its disk has stored the epoch.
-                if peer.part.streams() && matches!(message, ToPrimary::LeaseGrant { number: 0 }) {
-                    peer.stall();
-                }
-                self.receive_as_serving(now, from, &message, out);
-            }
-            Role::Activating(_) | Role::Serving(_) | Role::Idle | Role::Following(_) => {}
+        let Some(peer) = self.serving.peers.get_mut(&from) else { return };
+        peer.asked = None;
+        peer.refused_since = None;
+        // A keepalive means that the learner acknowledges nothing until its disk has stored the epoch.
+        if peer.part.streams() && matches!(message, ToPrimary::LeaseGrant { number: 0 }) {
+            peer.stall();
         }
-    }
-
-    fn receive_as_serving(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        message: &ToPrimary<P>,
-        out: &mut Vec<Effect<P>>,
-    ) {
         match *message {
             ToPrimary::Appended { received, durable, room, filling } => {
                 // The peer's room is recorded first, because the acknowledgement can release writes that need new chunks.
-                if let Role::Serving(s) = &mut self.role
-                    && let Some(peer) = s.peers.get_mut(&from)
-                {
-                    peer.room = room;
-                }
+                peer.room = room;
                 match filling {
-                    Some(have) => self.take_ack_of_filling(now, from, received, have, out),
-                    None => self.take_ack(now, from, received, durable, out),
+                    Some(have) => self.take_ack_of_filling(from, received, have),
+                    None => self.take_ack(from, received, durable),
                 }
-                self.resume_allocations(now, out);
+                self.request_handler().resume_allocations();
             }
             ToPrimary::Mismatch { last, commit, copy } => {
-                if !self.copies_other(from, copy) {
-                    self.take_mismatch(now, from, last, commit, out);
+                if !self.transfer_handler().is_superseded(from, copy) {
+                    self.take_mismatch(from, last, commit);
                 }
             }
             ToPrimary::LeaseGrant { number } => {
-                let timing = self.timing;
-                if let Role::Serving(s) = &mut self.role {
-                    s.leases.granted(from, number, &timing);
-                }
+                self.serving.leases.granted(from, number, self.timing);
                 // Reads and the promotion of a learner may both have been waiting for this grant.
-                self.serve_reads(now, out);
-                self.propose_promotion(now, out);
+                self.request_handler().serve_reads();
+                self.propose_promotion();
             }
             // A damaged learner is reopened once its server receives the record that makes it a learner.
             ToPrimary::Lost { partly: true } if !self.is_member(from) => {}
-            ToPrimary::Lost { partly } => self.propose_lost(now, from, partly, out),
+            ToPrimary::Lost { partly } => {
+                self.propose(from, Reason::of_loss(partly));
+            }
             ToPrimary::CopyAsk { have, ref lacks, copy, behind: None } => {
-                if !self.copies_other(from, copy) {
-                    self.start_copy(now, from, (have, lacks.clone()), out);
+                if !self.transfer_handler().is_superseded(from, copy) {
+                    self.start_copy(from, (have, lacks.clone()));
                 }
             }
             ToPrimary::CopyAsk { have, ref lacks, copy, behind: Some(last) } => {
-                self.send_beside_copy(now, (from, copy), (have, lacks.clone()), last, out);
+                self.transfer_handler().resend_entries((from, copy), (have, lacks.clone()), last);
             }
-            ToPrimary::CopyTaken { copy, chunk } => self.copy_taken(from, copy, chunk, out),
-            ToPrimary::CopyEnded { copy, at } => self.copy_completed(now, from, copy, at, out),
+            ToPrimary::CopyTaken { copy, chunk } => {
+                self.transfer_handler().image_taken(from, copy, chunk);
+            }
+            ToPrimary::CopyEnded { copy, at } => {
+                if self.transfer_handler().complete(from, copy, at) {
+                    self.ask_leases();
+                }
+            }
             // The caller handles `Stale`, and the other two matter only during activation.
             ToPrimary::Stale | ToPrimary::Answer { .. } | ToPrimary::Tail { .. } => {}
         }
     }
 
-    fn take_ack(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        received: Sequence,
-        durable: Sequence,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let last = self.log.last().sequence;
-        let Role::Serving(s) = &mut self.role else { return };
-        let Some(peer) = s.peers.get_mut(&from) else { return };
+    fn take_ack(&mut self, from: ReplicaId, received: Sequence, durable: Sequence) {
+        let last = self.log.entries.last().sequence;
+        let Some(peer) = self.serving.peers.get_mut(&from) else { return };
         peer.flow.received(received);
         if let Part::Copies(_) = peer.part {
             // This acknowledgement predates the transfer.
@@ -461,11 +478,11 @@ impl<P: Clone> Replica<P> {
         }
         let joins = matches!(peer.part, Part::Probed);
         if joins {
-            if self.log.position(received.min(last)).is_none() {
+            if self.log.entries.position(received.min(last)).is_none() {
                 // The learner needs a transfer but has no space for one, so it is probed again later. But it may be full of
                 // chunks that have since been freed, and only the start of a transfer makes it drop them.
-                if peer.room.is_low() && received > Sequence(0) && received < self.freed {
-                    self.start_copy(now, from, (received, Vec::new()), out);
+                if peer.room.is_low() && received > Sequence(0) && received < self.log.freed {
+                    self.start_copy(from, (received, Vec::new()));
                 }
                 return;
             }
@@ -483,48 +500,57 @@ impl<P: Clone> Replica<P> {
             // Lift flow control once the member's backlog has been sent.
             peer.refused.take_if(|_| peer.sent == last);
         }
-        self.push(from, out);
+        self.flow_handler().push(from);
         if joins {
-            self.ask_leases(now, out);
+            self.ask_leases();
         }
-        self.trim_log();
-        self.serving_progress(now, out);
+        flow::trim_log(self.log, self.serving);
+        self.progress();
     }
 
-    fn take_mismatch(
-        &mut self,
-        now: Time,
-        from: ReplicaId,
-        last: Position,
-        commit: Sequence,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let log_start = self.log.start().sequence;
-        let agrees = self.log.agrees(last) && last.sequence >= log_start;
-        let committed = self.commit;
-        let end = self.log.last().sequence;
-        let Role::Serving(s) = &mut self.role else { return };
-        let Some(peer) = s.peers.get_mut(&from) else { return };
+    /// Handles an acknowledgement from an incomplete replica, which counts only for flow control. Starts a
+    /// new transfer if none is running.
+    fn take_ack_of_filling(&mut self, learner: ReplicaId, received: Sequence, have: Sequence) {
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
+        match peer.part {
+            Part::Copies(_) => {
+                peer.flow.received(received);
+                flow::trim_log(self.log, self.serving);
+                self.progress();
+            }
+            Part::Probed | Part::Follows | Part::Member => {
+                // If the learner has also lost chunks, it rejects this transfer and lists them.
+                self.start_copy(learner, (have, Vec::new()));
+            }
+        }
+    }
+
+    fn take_mismatch(&mut self, from: ReplicaId, last: Position, commit: Sequence) {
+        let log_start = self.log.entries.start().sequence;
+        let agrees = self.log.entries.agrees(last) && last.sequence >= log_start;
+        let committed = self.log.commit;
+        let end = self.log.entries.last().sequence;
+        let Some(peer) = self.serving.peers.get_mut(&from) else { return };
         // A member that lacks entries that it has acknowledged has lost data, so resending is not enough.
         let forgot = last.sequence < peer.durable || last.sequence < log_start;
         let joins = matches!(peer.part, Part::Probed);
         peer.flow.broken();
         match peer.part {
             Part::Member if forgot => {
-                self.propose_lost(now, from, false, out);
+                self.propose(from, Reason::CopyLost);
                 return;
             }
             Part::Member => {
                 // A member has all committed entries, so the commit point is always a valid place to resume.
                 peer.sent = if agrees { last.sequence } else { committed };
                 let before = peer.refused.filter(|refused| refused.from == peer.sent);
-                let since = before.map_or(now, |refused| refused.since);
+                let since = before.map_or(self.now, |refused| refused.since);
                 let refused = Refused { from: peer.sent, again: before.is_some(), since };
                 // If no entries are missing, the member was only reporting its position.
                 peer.refused = (peer.sent != end).then_some(refused);
             }
-            // A learner takes the cheapest way that the retained log allows: from its last entry, from its commit point, or
-            // by copying chunks.
+            // A learner resumes from its last entry or its commit point if the retained log reaches back that far.
+            // Otherwise it needs a transfer.
             Part::Probed | Part::Follows if agrees => {
                 peer.part = Part::Follows;
                 peer.sent = last.sequence;
@@ -534,89 +560,110 @@ impl<P: Clone> Replica<P> {
                 peer.sent = commit;
             }
             Part::Probed | Part::Follows | Part::Copies(_) => {
-                self.start_copy(now, from, (commit, Vec::new()), out);
+                self.start_copy(from, (commit, Vec::new()));
                 return;
             }
         }
         if !joins && peer.part.streams() {
             peer.stall();
         }
-        self.push(from, out);
+        self.flow_handler().push(from);
         // A learner's promotion needs its grant, so the request goes out before it has caught up.
         if joins {
-            self.ask_leases(now, out);
+            self.ask_leases();
+        }
+    }
+
+    /// Starts a transfer to a learner. A member that needs a transfer is reported as damaged instead.
+    fn start_copy(&mut self, learner: ReplicaId, own: LearnerState) {
+        if self.is_member(learner) {
+            self.propose(learner, Reason::CopyDamaged);
+        } else {
+            self.transfer_handler().plan(learner, own);
+        }
+    }
+
+    /// Uses a turn from the rate limiter to send a learner more entries or its next chunk.
+    pub(super) fn turn(&mut self, learner: ReplicaId) {
+        let Some(peer) = self.serving.peers.get_mut(&learner) else { return };
+        if !peer.flow.take_turn() {
+            return;
+        }
+        match peer.part {
+            Part::Follows => {
+                peer.flow.credit_turn();
+                self.flow_handler().push(learner);
+                self.progress();
+            }
+            Part::Copies(_) => self.transfer_handler().read_next(learner),
+            Part::Member | Part::Probed => {}
         }
     }
 
     /// Commits the entries that are durable on all required replicas, and resumes the work waiting for them.
-    pub(super) fn serving_progress(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let limit = self.commit_limit(now);
-        let own = self.durable.min(limit);
-        let Role::Serving(s) = &self.role else { return };
-        let commit = s.required().map(|(_, p)| p.durable).fold(own, Sequence::min);
-        let in_memory = s.required().map(|(_, p)| p.received);
-        let in_memory = in_memory.fold(self.log.last().sequence.min(limit), Sequence::min);
-        self.advance_commit(commit, out);
-        if let Role::Serving(s) = &mut self.role {
-            s.new_chunks.committed(self.commit);
-        }
-        let flush_mode = self.record.as_ref().is_some_and(|r| r.durability == Durability::Flush);
-        if flush_mode {
+    pub(super) fn progress(&mut self) {
+        assert_eq!(self.serving.epoch, self.log.promised, "INV-EPOCH: an old epoch never commits");
+        let limit = flow::commit_limit(self.log, self.serving, self.timing, self.now);
+        let own = self.log.durable.min(limit);
+        let commit = self.serving.required().map(|(_, p)| p.durable).fold(own, Sequence::min);
+        let in_memory = self.serving.required().map(|(_, p)| p.received);
+        let in_memory = in_memory.fold(self.log.entries.last().sequence.min(limit), Sequence::min);
+        self.log.advance_commit(commit, self.out);
+        self.serving.new_chunks.committed(self.log.commit);
+        if self.record.durability == Durability::Flush {
             // A write is acknowledged when every member has it in memory.
-            self.settle_waiters(in_memory, out);
-            if let Role::Serving(s) = &mut self.role {
-                s.advertised = s.advertised.max(in_memory);
-            }
+            self.log.settle_waiters(in_memory, self.out);
+            self.serving.advertised = self.serving.advertised.max(in_memory);
         }
-        self.copies_progress(out);
-        self.report_active(now, out);
-        self.serve_reads(now, out);
-        self.propose_promotion(now, out);
+        self.transfer_handler().progress_all();
+        self.report_active();
+        self.request_handler().serve_reads();
+        self.propose_promotion();
     }
 
     /// Reports the epoch and token once the epoch is active, the token is durable and writes with older
     /// tokens are committed. Repeats until the record confirms them.
-    fn report_active(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let commit = self.commit;
-        let durable = self.token_durable;
-        let shown = self.record.as_ref().and_then(|r| r.active);
-        let repeat = self.timing.repeat * 5;
-        let Role::Serving(s) = &mut self.role else { return };
-        let ready = commit >= s.report_at() && durable >= s.token;
-        let lately = s.reported_at.is_some_and(|at| now.since(at) < repeat);
+    fn report_active(&mut self) {
+        let s = &mut *self.serving;
+        let ready = self.log.commit >= s.report_at() && self.log.token_durable >= s.token;
+        let lately = s.reported_at.is_some_and(|at| self.now.since(at) < self.timing.repeat * 5);
         // The report of a new token lets its holder write, which would make a leased read stale.
-        let is_leased = s.client_lease.has_older_lease(now);
-        if !ready || is_leased || lately || shown == Some((s.epoch, s.token)) {
+        let is_leased = s.client_lease.has_older_lease(self.now);
+        if !ready || is_leased || lately || self.record.active == Some((s.epoch, s.token)) {
             return;
         }
-        s.reported_at = Some(now);
-        out.push(Effect::Active { epoch: s.epoch, token: s.token });
+        s.reported_at = Some(self.now);
+        self.out.push(Effect::Active { epoch: s.epoch, token: s.token });
     }
 
-    pub(super) fn serving_tick(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let timing = self.timing;
-        let last = self.log.last().sequence;
-        let Role::Serving(s) = &self.role else { return };
-        let behind = s.peers.values().any(|p| p.durable < last && !p.aside);
-        let wait = if behind { timing.repeat } else { timing.renew };
-        let probe = now.since(s.probed_at) >= wait;
-        self.renew_leases(now, out);
+    pub(super) fn tick(&mut self) {
+        let last = self.log.entries.last().sequence;
+        let behind = self.serving.peers.values().any(|p| p.durable < last && !p.aside);
+        let wait = if behind { self.timing.repeat } else { self.timing.renew };
+        let probe = self.now.since(self.serving.probed_at) >= wait;
+        self.renew_leases();
         if probe {
-            self.probe(now, out);
+            self.probe();
         }
-        self.propose_removal(now, out);
-        self.time_shortage(now, out);
-        self.mark_near_learners();
-        self.serving_progress(now, out);
+        self.propose_removal();
+        self.request_handler().time_shortage();
+        self.flow_handler().mark_near_learners();
+        self.progress();
     }
 
-    fn may_propose(&mut self, now: Time) -> bool {
-        let repeat = self.timing.repeat;
-        let Role::Serving(s) = &mut self.role else { return false };
-        if s.proposed_at.is_some_and(|at| now.since(at) < repeat) {
+    fn probe(&mut self) {
+        let now = self.now;
+        self.flow_handler().probe(now);
+    }
+
+    /// Proposes a set change, unless the last proposal is too recent. Returns whether it did.
+    fn propose(&mut self, replica: ReplicaId, reason: Reason) -> bool {
+        if self.serving.proposed_at.is_some_and(|at| self.now.since(at) < self.timing.repeat) {
             return false;
         }
-        s.proposed_at = Some(now);
+        self.serving.proposed_at = Some(self.now);
+        let epoch = self.serving.epoch;
+        self.out.push(Effect::Propose { epoch, change: reason.change(replica), reason });
         true
     }
 
@@ -625,14 +672,13 @@ impl<P: Clone> Replica<P> {
     ///
     /// The primary normally refuses writes that a member has no space for, but the member may have freed a
     /// chunk that is still allocated here.
-    fn propose_removal(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let timing = self.timing;
-        let floor = self.record.as_ref().map_or(usize::MAX, |r| r.floor);
-        let Role::Serving(s) = &self.role else { return };
-        let above_floor = s.members() > floor;
+    fn propose_removal(&mut self) {
+        let Self { timing, now, .. } = *self;
+        let s = &*self.serving;
+        let above_floor = s.members() > self.record.floor;
         let lasts = |since: Option<Time>, limit| since.is_some_and(|at| now.since(at) >= limit);
         let silent = |p: &Peer, silence, refused| {
-            p.is_late(silence, &timing, now) || lasts(p.refused_since, refused)
+            p.is_late(silence, timing, now) || lasts(p.refused_since, refused)
         };
         // Use half the timeout, because the peers' timers started at different moments.
         let in_doubt = |p: &Peer| silent(p, timing.silence / 2, Duration::ZERO);
@@ -651,50 +697,31 @@ impl<P: Clone> Replica<P> {
             _ => silent(p, timing.silence, timing.refused).then_some(Reason::Silent),
         };
         let gone = s.peers.iter().find_map(|(&replica, p)| Some((replica, leaves(p)?)));
-        let Some((replica, reason)) = gone else { return };
-        let epoch = s.epoch;
-        if self.may_propose(now) {
-            out.push(Effect::Propose { epoch, change: reason.change(replica), reason });
+        if let Some((replica, reason)) = gone {
+            self.propose(replica, reason);
         }
     }
 
     fn is_member(&self, peer: ReplicaId) -> bool {
-        let Role::Serving(s) = &self.role else { return false };
-        s.peers.get(&peer).is_some_and(|peer| matches!(peer.part, Part::Member))
-    }
-
-    /// Proposes removing a replica that has lost some or all of its data.
-    pub(super) fn propose_lost(
-        &mut self,
-        now: Time,
-        replica: ReplicaId,
-        partly: bool,
-        out: &mut Vec<Effect<P>>,
-    ) {
-        let Role::Serving(s) = &self.role else { return };
-        let epoch = s.epoch;
-        if self.may_propose(now) {
-            let reason = Reason::of_loss(partly);
-            out.push(Effect::Propose { epoch, change: reason.change(replica), reason });
-        }
+        self.serving.peers.get(&peer).is_some_and(|peer| matches!(peer.part, Part::Member))
     }
 
     /// Promotes a caught-up learner (rule 8) in three steps: require it for new commits, wait until it has
     /// all committed entries, then propose it. It therefore has every committed entry whenever the promotion
     /// takes effect.
-    fn propose_promotion(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let commit = self.commit;
-        let last = self.log.last().sequence;
-        let timing = self.timing;
-        let Role::Serving(s) = &mut self.role else { return };
+    fn propose_promotion(&mut self) {
+        let Self { timing, now, .. } = *self;
+        let commit = self.log.commit;
+        let last = self.log.entries.last().sequence;
+        let s = &mut *self.serving;
         if !s.is_active(commit) {
             return;
         }
         // A slow link reports its progress at long intervals. Each cancellation lets commits overtake the learner again.
         let answers = |p: &Peer| {
             let limit =
-                if p.is_saturated(&timing, now) { timing.silence } else { timing.repeat * 2 };
-            !p.is_late(limit, &timing, now)
+                if p.is_saturated(timing, now) { timing.silence } else { timing.repeat * 2 };
+            !p.is_late(limit, timing, now)
         };
         // A learner without space qualifies only if its outstanding entries allocate no chunks.
         let takes_all = |p: &Peer| {
@@ -723,69 +750,34 @@ impl<P: Clone> Replica<P> {
             s.adding = Some(next);
             s.progress = (peer.durable, now);
             // Commits now wait for the learner, so send its backlog without flow control.
-            self.push(next, out);
+            self.flow_handler().push(next);
         }
-        let Role::Serving(s) = &mut self.role else { return };
+        let s = &*self.serving;
         let Some(replica) = s.adding else { return };
         let has_all = |p: &Peer| p.durable >= commit && p.received >= s.advertised;
         let whole = s.peers.get(&replica).is_some_and(has_all);
-        let epoch = s.epoch;
-        if !(whole || s.offered) || !self.may_propose(now) {
-            return;
-        }
-        if let Role::Serving(s) = &mut self.role {
-            s.offered = true;
-        }
-        let reason = Reason::CaughtUp;
-        out.push(Effect::Propose { epoch, change: reason.change(replica), reason });
-    }
-
-    pub(super) fn connected(&mut self, now: Time, peer: ReplicaId, out: &mut Vec<Effect<P>>) {
-        match &mut self.role {
-            Role::Serving(s) => {
-                let Some(known) = s.peers.get_mut(&peer) else { return };
-                known.refused_since = None;
-                // The peer may have restarted, so its space allowance may be stale.
-                known.room = room::narrowed(known.room);
-                known.sent = known.durable.max(self.commit.min(known.sent));
-                known.flow.broken();
-                if let Part::Copies(_) = known.part {
-                    known.part = Part::Probed;
-                }
-                if !s.counts_for_good(peer) {
-                    s.leases.forget(peer);
-                    s.adding = s.adding.filter(|adding| *adding != peer);
-                }
-                self.ask_leases(now, out);
-                self.probe(now, out);
-            }
-            Role::Following(following) => {
-                following.refused = false;
-                let leads = following.primary == peer;
-                following.sent_tail &= !leads;
-                // Replies lost with the old connection are not resent, so report the current state.
-                if self.copied_from == Some(peer) {
-                    self.ask_again(self.copy, None, out);
-                } else if leads {
-                    self.refuse(self.copy, out);
-                }
-            }
-            Role::Idle if self.copied_from == Some(peer) => {
-                self.report_state(peer, self.copy, None, out);
-            }
-            Role::Activating(_) | Role::Idle => {}
+        if (whole || s.offered) && self.propose(replica, Reason::CaughtUp) {
+            self.serving.offered = true;
         }
     }
 
-    pub(super) fn refused(&mut self, now: Time, peer: ReplicaId) {
-        match &mut self.role {
-            Role::Serving(s) => {
-                if let Some(peer) = s.peers.get_mut(&peer) {
-                    peer.refused_since.get_or_insert(now);
-                }
-            }
-            Role::Activating(a) => a.refused(peer),
-            Role::Idle | Role::Following(_) => {}
+    /// Resumes replication to `peer` on a new connection. Messages on the old one may have been lost.
+    pub(super) fn connected(&mut self, peer: ReplicaId) {
+        let s = &mut *self.serving;
+        let Some(known) = s.peers.get_mut(&peer) else { return };
+        known.refused_since = None;
+        // The peer may have restarted, so its space allowance may be stale.
+        known.room = room::narrowed(known.room);
+        known.sent = known.durable.max(self.log.commit.min(known.sent));
+        known.flow.broken();
+        if let Part::Copies(_) = known.part {
+            known.part = Part::Probed;
         }
+        if !s.counts_for_good(peer) {
+            s.leases.forget(peer);
+            s.adding = s.adding.filter(|adding| *adding != peer);
+        }
+        self.ask_leases();
+        self.probe();
     }
 }

@@ -200,7 +200,7 @@ fn rule_3_a_tail_of_an_older_epoch_is_not_acknowledged_as_the_new_primarys() {
     }
     assert!(claims > 0, "C says nothing");
     assert_eq!(world.serves(B), Some(Epoch(2)));
-    let at = |id| world.replica(id).log.position(Sequence(2)).map(|at| at.epoch);
+    let at = |id| world.replica(id).log.entries.position(Sequence(2)).map(|at| at.epoch);
     assert_eq!([at(A), at(B), at(C)], [Some(Epoch(2)); 3], "the conflicting tail was replaced");
 }
 
@@ -214,7 +214,7 @@ fn check_claims(world: &World) -> usize {
         };
         claims += 1;
         for sequence in 1..=received.0.max(durable.0) {
-            let at = |id| world.replica(id).log.position(Sequence(sequence));
+            let at = |id| world.replica(id).log.entries.position(Sequence(sequence));
             assert_eq!(at(B), at(C), "C acknowledges what B does not have\n{world:?}");
         }
     }
@@ -913,13 +913,13 @@ fn rule_8_an_interrupted_transfer_restarts_from_where_the_learners_log_ended() {
     world.settle();
     world.destage(A);
     world.configure_all();
-    world.settle_until(|w| w.replica(D).copying.is_some());
+    world.settle_until(|w| w.replica(D).incoming.have.is_some());
     world.crash(D);
     world.restart(D);
-    assert_eq!(world.replica(D).copying, Some(Sequence(0)));
+    assert_eq!(world.replica(D).incoming.have, Some(Sequence(0)));
     world.configure_all();
     world.run_for(timing().lease * 2);
-    assert_eq!(world.replica(D).copying, None);
+    assert_eq!(world.replica(D).incoming.have, None);
     assert!(world.proposals.contains(&(Epoch(1), SetChange::Promote { replica: D })));
 }
 

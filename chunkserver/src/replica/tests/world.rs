@@ -200,10 +200,10 @@ impl<P> Replica<P> {
             Role::Activating(_) => "activates".to_owned(),
             Role::Serving(s) => format!("serves {:?}, adding {:?}", s.epoch, s.adding),
         };
-        let promised = self.promised;
-        let start = self.log.start();
-        let last = self.log.last();
-        let commit = self.commit;
+        let promised = self.log.promised;
+        let start = self.log.entries.start();
+        let last = self.log.entries.last();
+        let commit = self.log.commit;
         format!("{role}, promised {promised:?}, log {start} to {last}, commit {commit:?}")
     }
 }
@@ -777,7 +777,7 @@ impl World {
 
     fn may_serve_reads(&self, replica: &Replica<Value>) -> bool {
         match &replica.role {
-            Role::Serving(s) => s.is_active(replica.commit) && s.has_lease(self.now),
+            Role::Serving(s) => s.is_active(replica.log.commit) && s.has_lease(self.now),
             Role::Idle | Role::Following(_) | Role::Activating(_) => false,
         }
     }
@@ -786,7 +786,7 @@ impl World {
     fn check_sees_everything(&self, id: ReplicaId) {
         let replica = self.replica(id);
         for (request, at) in &self.acked {
-            let there = replica.keeps(*at) && at.sequence <= replica.commit;
+            let there = replica.log.keeps(*at) && at.sequence <= replica.log.commit;
             assert!(there, "INV-LIN: {id} serves reads without {request:?} at {at}\n{self:?}");
         }
     }
@@ -795,12 +795,18 @@ impl World {
         let running = || self.nodes.iter().filter_map(|(id, n)| Some((id, n.replica.as_ref()?)));
         for (x, left) in running() {
             for (y, right) in running().filter(|(y, _)| *y > x) {
-                let upto = left.commit.min(right.commit);
-                let first = left.log.start().sequence.max(right.log.start().sequence).next();
+                let upto = left.log.commit.min(right.log.commit);
+                let first = left
+                    .log
+                    .entries
+                    .start()
+                    .sequence
+                    .max(right.log.entries.start().sequence)
+                    .next();
                 for sequence in first.0..=upto.0 {
                     let sequence = Sequence(sequence);
-                    let a = left.log.position(sequence);
-                    let b = right.log.position(sequence);
+                    let a = left.log.entries.position(sequence);
+                    let b = right.log.entries.position(sequence);
                     assert_eq!(a, b, "INV-LOG: {x} and {y} differ at {sequence}\n{self:?}");
                 }
             }
@@ -826,8 +832,8 @@ impl World {
         let Fence { token, upto } = self.fence;
         for (id, node) in &self.nodes {
             let Some(replica) = &node.replica else { continue };
-            let applied = |at: &Position| at.sequence <= replica.commit;
-            for entry in replica.log.above(upto).take_while(|e| applied(&e.position)) {
+            let applied = |at: &Position| at.sequence <= replica.log.commit;
+            for entry in replica.log.entries.above(upto).take_while(|e| applied(&e.position)) {
                 let fenced = entry.token >= token;
                 assert!(fenced, "INV-FENCE: {id} applies {entry:?} behind {upto}\n{self:?}");
             }

@@ -26,7 +26,7 @@ use crate::replica::{
 const WRITER_TOKEN: Token = Token(1);
 
 #[derive(Clone, Debug, Hash)]
-pub(super) struct State {
+pub(super) struct InterleavedHistory {
     pub(super) scenario: Shared<Scenario>,
     pub(super) world: World,
     pub(super) budget: Budget,
@@ -57,7 +57,7 @@ pub(super) enum Step {
     Migrate(Move),
 }
 
-impl State {
+impl InterleavedHistory {
     /// The first epoch is active, and no messages are in flight.
     pub(super) fn new(scenario: Scenario) -> Self {
         let budget = scenario.budget;
@@ -337,7 +337,7 @@ impl State {
     }
 }
 
-impl Walked for State {
+impl Walked for InterleavedHistory {
     type Step = Step;
 
     fn steps(&self) -> Vec<Step> {

@@ -1,7 +1,7 @@
 //! Changes of the replica set: a new member, a recovery from one member (rule 11), and a migration.
 
 use super::{
-    interleaved::State,
+    interleaved::InterleavedHistory,
     scenario::{Budget, Goal, Move, ONE_WRITE, Scenario},
 };
 use crate::replica::tests::world::{A, B, C, D};
@@ -26,7 +26,7 @@ const MIGRATED: &[Goal] = &[
     }),
 ];
 
-fn commits_in_current_epoch(state: &State) -> bool {
+fn commits_in_current_epoch(state: &InterleavedHistory) -> bool {
     state.world.acked.iter().any(|(_, at)| at.epoch == state.world.record().epoch)
 }
 

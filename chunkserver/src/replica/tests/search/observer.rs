@@ -150,8 +150,9 @@ fn check_applied_entries_agree(world: &World) {
                 "INV-LOG: {x} and {y} apply different writes\n{world:?}"
             );
             let (Some(left), Some(right)) = (&left.replica, &right.replica) else { continue };
-            let committed = left.commit.min(right.commit).0 as usize;
-            let entries = left.log.above(Sequence(0)).zip(right.log.above(Sequence(0)));
+            let committed = left.log.commit.min(right.log.commit).0 as usize;
+            let entries =
+                left.log.entries.above(Sequence(0)).zip(right.log.entries.above(Sequence(0)));
             for (a, b) in entries.take(committed) {
                 assert_eq!(a, b, "INV-LOG: {x} and {y} commit different entries\n{world:?}");
             }

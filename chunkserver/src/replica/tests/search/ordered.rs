@@ -38,7 +38,7 @@ struct Budget {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct State {
+struct OrderedHistory {
     world: World,
     budget: Budget,
     late: Option<(Due, Option<Envelope<Value>>)>,
@@ -58,7 +58,7 @@ enum Step {
     Lapse,
 }
 
-impl State {
+impl OrderedHistory {
     fn runs(&self, id: ReplicaId) -> bool {
         self.world.nodes[&id].replica.is_some()
     }
@@ -81,7 +81,7 @@ impl State {
     }
 }
 
-impl Walked for State {
+impl Walked for OrderedHistory {
     type Step = Step;
 
     fn steps(&self) -> Vec<Step> {
@@ -182,11 +182,11 @@ impl Walked for State {
     }
 }
 
-fn start(budget: Budget) -> State {
+fn start(budget: Budget) -> OrderedHistory {
     let mut world = World::serving(&ALL);
     world.due = Some(VecDeque::new());
     world.forget_answers();
-    State { world, budget, late: None }
+    OrderedHistory { world, budget, late: None }
 }
 
 const EVERYTHING: Budget = Budget {

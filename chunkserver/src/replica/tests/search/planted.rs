@@ -1,7 +1,7 @@
 //! Deliberate bugs in the replicas' environment, which prove that the checks can fail.
 
 use super::{
-    interleaved::State,
+    interleaved::InterleavedHistory,
     observer::check_readers_are_current,
     scenario::{ALL, Budget, ONE_WRITE, Scenario},
     walk::walk,
@@ -22,22 +22,23 @@ pub(super) enum Bug {
     UnflaggedRecovery,
 }
 
-fn assert_found(bug: Bug, budget: Budget, invariant: &str, check: fn(&State)) {
+fn assert_found(bug: Bug, budget: Budget, invariant: &str, check: fn(&InterleavedHistory)) {
     let scenario = Scenario { bug: Some(bug), slow_records: ALL, ..Scenario::new(budget) };
-    let violation = walk(State::new(scenario), check).expect_err("the search must find the bug");
+    let violation =
+        walk(InterleavedHistory::new(scenario), check).expect_err("the search must find the bug");
     assert!(violation.message.contains(invariant), "not {invariant}: {violation}");
 }
 
 #[test]
 fn the_search_finds_a_disk_that_acknowledges_unstored_writes() {
-    assert_found(Bug::LyingDisk, ONE_WRITE, "INV-ACK", State::check);
+    assert_found(Bug::LyingDisk, ONE_WRITE, "INV-ACK", InterleavedHistory::check);
 }
 
 #[test]
 fn the_search_finds_a_primary_whose_clock_has_stopped() {
     let bug = Bug::StoppedClock;
     let budget = Budget { handovers: 1, leaves: true, lapses: 1, ..ONE_WRITE };
-    assert_found(bug, Budget { writes: 0, ..budget }, "INV-EPOCH", State::check);
+    assert_found(bug, Budget { writes: 0, ..budget }, "INV-EPOCH", InterleavedHistory::check);
     // With all checks, the second primary would end the search before any data is stale.
     assert_found(bug, budget, "INV-LIN", |state| check_readers_are_current(&state.world));
     assert_found(bug, Budget { reads: 1, ..budget }, "INV-LIN", |_| {});
@@ -46,16 +47,21 @@ fn the_search_finds_a_primary_whose_clock_has_stopped() {
 #[test]
 fn the_search_finds_a_reused_run_id() {
     let budget = Budget { crashes: 1, restarts: 1, lapses: 1, ..ONE_WRITE };
-    assert_found(Bug::ReusedRun, budget, "INV-EPOCH", State::check);
+    assert_found(Bug::ReusedRun, budget, "INV-EPOCH", InterleavedHistory::check);
 }
 
 #[test]
 fn the_search_finds_an_attachment_that_completes_early() {
-    assert_found(Bug::EarlyFence, Budget { attaches: 1, ..ONE_WRITE }, "INV-FENCE", State::check);
+    assert_found(
+        Bug::EarlyFence,
+        Budget { attaches: 1, ..ONE_WRITE },
+        "INV-FENCE",
+        InterleavedHistory::check,
+    );
 }
 
 #[test]
 fn the_search_finds_a_survivor_unaware_of_its_recovery() {
     let budget = Budget { survivor: Some(A), ..ONE_WRITE };
-    assert_found(Bug::UnflaggedRecovery, budget, "INV-FLOOR", State::check);
+    assert_found(Bug::UnflaggedRecovery, budget, "INV-FLOOR", InterleavedHistory::check);
 }

@@ -1,7 +1,7 @@
 //! Histories that begin with a quiescent segment whose leases have expired.
 
 use super::{
-    interleaved::State,
+    interleaved::InterleavedHistory,
     scenario::{Budget, Goal, ONE_WRITE, Scenario},
 };
 use crate::replica::tests::world::{A, B, C};
@@ -13,8 +13,8 @@ fn verify_from_idle(scenario: Scenario) {
     Scenario { starts_idle: true, ..scenario }.verify_with(WOKEN, check_waking);
 }
 
-fn check_waking(state: &State) {
-    let State { world, observer, .. } = state;
+fn check_waking(state: &InterleavedHistory) {
+    let InterleavedHistory { world, observer, .. } = state;
     for (request, &id) in &observer.open {
         assert!(!world.is_quiescent(id), "{request:?} waits at {id}, which gets no ticks");
     }
@@ -30,7 +30,7 @@ fn check_waking(state: &State) {
     }
 }
 
-fn has_settled_without_faults(state: &State) -> bool {
+fn has_settled_without_faults(state: &InterleavedHistory) -> bool {
     let faults = |budget: &Budget| (budget.handovers, budget.crashes, budget.lapses, budget.lost);
     let world = &state.world;
     faults(&state.budget) == faults(&state.scenario.budget)

@@ -2,7 +2,7 @@
 
 use tidewater_proto::ids::ReplicaId;
 
-use super::{interleaved::State, planted::Bug, walk::walk};
+use super::{interleaved::InterleavedHistory, planted::Bug, walk::walk};
 use crate::replica::tests::world::{A, B, C};
 
 pub(super) const ALL: &[ReplicaId] = &[A, B, C];
@@ -11,7 +11,7 @@ pub(super) const ALL: &[ReplicaId] = &[A, B, C];
 pub(super) type Link = (ReplicaId, ReplicaId);
 
 /// A condition that at least one state must meet, which shows that the budget lets the protocol make progress.
-pub(super) type Goal = (&'static str, fn(&State) -> bool);
+pub(super) type Goal = (&'static str, fn(&InterleavedHistory) -> bool);
 
 /// The remaining number of each action. Deliveries and disk writes are unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -123,10 +123,10 @@ impl Scenario {
     }
 
     /// Like [`Self::verify`], but also runs `check` in every state.
-    pub(super) fn verify_with(self, goals: &[Goal], check: fn(&State)) -> usize {
+    pub(super) fn verify_with(self, goals: &[Goal], check: fn(&InterleavedHistory)) -> usize {
         let mut unreached = goals.to_vec();
         unreached.push(("a write is acknowledged", |state| !state.world.acked.is_empty()));
-        let outcome = walk(State::new(self), |state| {
+        let outcome = walk(InterleavedHistory::new(self), |state| {
             state.check();
             check(state);
             unreached.retain(|(_, is_reached)| !is_reached(state));
