@@ -24,9 +24,6 @@ const FINAL_SPAN: u32 = 64;
 const REPORTED_MAX: usize = 3;
 /// Exit code of `verify-store` where it found something.
 const UNHEALTHY: i32 = 6;
-/// Message of a harmless openraft panic. It occurs when a request reaches a node that is shutting down after
-/// a disk failure, and an earlier request waiting for that shutdown was cancelled.
-const ASKED_TOO_LATE: &str = "RaftCore should have already quit";
 /// The state that `verify-store` reports for a complete replica.
 const WHOLE: &str = "whole";
 
@@ -64,9 +61,9 @@ pub(crate) fn look_for_panics(logs: &Path) -> anyhow::Result<()> {
         }
         let log = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
         let mut lines = log.lines();
-        while let Some(panicked) = lines.find(|line| line.contains("panicked at")) {
+        if let Some(panicked) = lines.find(|line| line.contains("panicked at")) {
             let why = lines.next().unwrap_or_default();
-            anyhow::ensure!(why.contains(ASKED_TOO_LATE), "{}: {panicked} {why}", path.display());
+            anyhow::bail!("{}: {panicked} {why}", path.display());
         }
     }
     Ok(())

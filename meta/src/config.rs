@@ -243,7 +243,7 @@ impl MetaConfig {
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: PURGE_ENTRIES,
-            // A restarted leader may have lost unsynced applied entries: it must be elected again.
+            // A restarted leader would campaign without a pre-vote, so nodes that cannot dial it could not object.
             enable_leader_restore: Some(false),
             // Without pre-vote, a partitioned or stalled node would rejoin with a higher term and depose a
             // healthy leader.

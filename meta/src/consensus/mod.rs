@@ -60,13 +60,16 @@ fn write_failure(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
     }
 }
 
-/// Whether another membership change is running, or came between the two steps of this one.
+/// Whether another membership change is running or came between the two steps of this one, or the leader has yet to
+/// commit an entry of its term.
 fn is_in_progress(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
     matches!(
         error,
         RaftError::APIError(
-            ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
-                | ClientWriteError::PreconditionFailed(_)
+            ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_)
+            ) | ClientWriteError::PreconditionFailed(_)
         )
     )
 }

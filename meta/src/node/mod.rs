@@ -178,6 +178,7 @@ impl MetaNode {
             peers: Arc::clone(&peers),
             disk: Arc::clone(&disk),
             append_timeout: config.append_timeout(),
+            heartbeat_timeout: Duration::from_millis(config.election_max_ms),
         };
         let raft = Raft::new(config.node, raft_config, network, log, machine)
             .await

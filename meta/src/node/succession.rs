@@ -58,15 +58,15 @@ pub(super) async fn hand_over(consensus: &Consensus, term: u64, successor: u64) 
     if consensus.led_term() != Some(term) {
         return;
     }
-    // openraft never ends a transfer: the leader sends no heartbeats until it receives a higher vote, and the
-    // successor cannot dial it. Voting for the successor ends the term. This is safe, because a real request for that
-    // vote would still have its log compared.
+    // This node leads until it learns of a higher vote. The successor cannot dial it, and for that reason also refuses
+    // its pre-votes. Voting for the successor ends the term. This is safe, because a real request for that vote would
+    // still have its log compared.
     let last_index = consensus.metrics().last_log_index;
     let leader = LeaderId::new(term, consensus.id).to_committed();
     let request = VoteRequest {
         vote: Vote::new(term + 1, successor),
         last_log_id: last_index.map(|index| LogId::new(leader, index)),
-        leadership_transfer: true,
+        leadership_transfer_from: Some(Vote::new_committed(term, consensus.id)),
     };
     if let Err(error) = consensus.raft.vote(request).await {
         tracing::warn!(%error, "cannot step down");

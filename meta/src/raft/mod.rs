@@ -10,6 +10,7 @@ pub(crate) mod links;
 pub(crate) mod live;
 pub(crate) mod log;
 pub(crate) mod machine;
+mod messages;
 pub(crate) mod network;
 pub(crate) mod origin;
 pub(crate) mod peers;

@@ -5,11 +5,11 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 use futures::FutureExt;
 use openraft::{
     BasicNode, OptionalSend, RaftNetworkFactory,
-    entry::RaftEntry as _,
+    entry::RaftEntry,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+        AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
@@ -30,6 +30,7 @@ use super::{
     Snapshot, SnapshotMeta, TypeConfig, Vote,
     acknowledged::refusal,
     disk::DiskMonitor,
+    messages::{AppendReply, Ballot},
     origin::Origin,
     peers::{Client, Peers, connect},
     snapshot::SnapshotData,
@@ -61,6 +62,8 @@ pub(crate) struct Factory {
     pub(crate) disk: Arc<DiskMonitor>,
     /// Replaces openraft's suggestion of one heartbeat interval, which a slow disk or network exceeds.
     pub(crate) append_timeout: Duration,
+    /// The limit of a request without entries. openraft sends no heartbeat while the previous one is outstanding.
+    pub(crate) heartbeat_timeout: Duration,
 }
 
 /// The connection to one node.
@@ -163,34 +166,42 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let Factory { peers, append_timeout, .. } = &self.local;
+        let Factory { peers, append_timeout, heartbeat_timeout, .. } = &self.local;
         let known = &peers.acknowledged;
         let term = rpc.vote.leader_id.term;
         if let Some(commit) = rpc.leader_commit {
             known.committed(term, commit.index);
         }
-        let previous = rpc.prev_log_id.map(|log_id| log_id.index);
+        let previous = rpc.prev_log_id;
         // Read before sending: a reply may be overtaken by later acknowledgements on another connection.
-        let must_match = previous.is_some_and(|index| known.has_matched(self.target, term, index));
+        let must_match = previous.is_some_and(|id| known.has_matched(self.target, term, id.index));
         let send = |request| async move { client.append(request).await };
-        let response = self.call(RPCTypes::AppendEntries, *append_timeout, &rpc, send).await?;
-        match response {
-            AppendEntriesResponse::Success => {
-                let last = rpc.entries.last().map(|entry| entry.log_id().index).or(previous);
+        let limit = if rpc.entries.is_empty() { heartbeat_timeout } else { append_timeout };
+        match self.call(RPCTypes::AppendEntries, *limit, &rpc, send).await? {
+            AppendReply::Success => {
+                let last = rpc.entries.last().map(RaftEntry::log_id).or(previous);
                 if let Some(last) = last {
-                    known.matched(self.target, term, last);
+                    known.matched(self.target, term, last.index);
                 }
+                Ok(Ok(last))
             }
             // openraft cannot handle a follower whose log has shrunk: it never replicates to it again.
-            AppendEntriesResponse::Conflict if must_match => {
+            AppendReply::Conflict if must_match => {
                 known.mark_stale(self.target);
-                return Err(unreachable(&refusal()));
+                Err(unreachable(&refusal()))
             }
-            _ => {}
+            AppendReply::Conflict => {
+                let impossible =
+                    || malformed(&Status::internal("conflict at the start of the log"));
+                Ok(Err(AppendError::Conflict {
+                    log_id: previous.ok_or_else(impossible)?,
+                    hint: None,
+                }))
+            }
+            AppendReply::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
         }
-        Ok(response)
     }
 
     async fn vote(
@@ -199,7 +210,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.ballot_client()?;
-        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, |request| async move {
+        self.call(RPCTypes::Vote, option.hard_ttl(), &Ballot::from(rpc), |request| async move {
             client.vote(request).await
         })
         .await
@@ -211,7 +222,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.ballot_client()?;
-        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, |request| async move {
+        self.call(RPCTypes::Vote, option.hard_ttl(), &Ballot::from(rpc), |request| async move {
             client.pre_vote(request).await
         })
         .await

@@ -19,6 +19,7 @@ use super::{
     Raft, Snapshot, TypeConfig,
     acknowledged::{self, Floors, refusal},
     disk::DiskMonitor,
+    messages::AppendReply,
     network::{SnapshotHeader, TO_NODE},
     origin::Origin,
     peers::Peers,
@@ -159,8 +160,9 @@ impl raft_server::Raft for RaftService {
         // An older copy can be long enough, but end in entries that were never committed.
         let previous = message.prev_log_id.map(|log_id| log_id.index);
         let floor = floors.get(&self.node).filter(|&&floor| previous.is_some_and(|p| p <= floor));
-        let response = self.raft.append_entries(message).await.map_err(|error| failed(&error))?;
-        if let Some(&floor) = floor.filter(|_| response.is_conflict()) {
+        let result = self.raft.append_entries(message).await.map_err(|error| failed(&error))?;
+        let response = AppendReply::from(result);
+        if let Some(&floor) = floor.filter(|_| response == AppendReply::Conflict) {
             return Err(self.give_up(floor));
         }
         self.peers.acknowledged.merge(&floors);

@@ -258,8 +258,8 @@ pub(super) async fn add_learner(
     Ok(())
 }
 
-/// Waits until node `id` has replicated the current log. openraft's own wait returns immediately for a short
-/// log, even if the node is unreachable.
+/// Waits until node `id` has replicated the current log. With openraft's own wait, a timeout would not show
+/// whether the quorum or the new node is missing.
 async fn await_caught_up(consensus: &Consensus, id: u64) -> Reply<()> {
     let last = consensus.raft.metrics().borrow_watched().last_log_index;
     let caught_up = move |metrics: &RaftMetrics<TypeConfig>| {
