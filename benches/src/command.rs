@@ -15,7 +15,7 @@ use crate::{
     compare, creation, faults,
     features::Feature,
     fio, idle, library, machine,
-    plan::{Plan, Reference},
+    plan::{BenchmarkPlan, Reference},
     rebuild,
     report::Report,
     scene::{FILLED_BYTES, Scene},
@@ -168,7 +168,7 @@ pub fn main() -> anyhow::Result<()> {
     if let Some(feature) = &args.feature {
         return feature.run();
     }
-    let plan = Plan::new(&args.only, args.quick)?;
+    let plan = BenchmarkPlan::new(&args.only, args.quick)?;
     args.peer.check(plan.references.contains(&Reference::Peer))?;
     if let Some(binary) = &args.binary {
         // SAFETY: the process has no other thread yet.
@@ -183,7 +183,12 @@ pub fn main() -> anyhow::Result<()> {
     measured
 }
 
-fn measure(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyhow::Result<()> {
+fn measure(
+    args: &Args,
+    plan: &BenchmarkPlan,
+    parent: &Path,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     if plan.alone || !plan.references.is_empty() || !plan.cases.is_empty() {
         ratios(args, plan, parent, report)?;
     }
@@ -219,7 +224,12 @@ fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Runs the comparisons and the limit cases. Without `--only`, a reference that is unavailable is skipped.
-fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyhow::Result<()> {
+fn ratios(
+    args: &Args,
+    plan: &BenchmarkPlan,
+    parent: &Path,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     fn available<T>(found: anyhow::Result<T>, args: &Args) -> anyhow::Result<Option<T>> {
         match found {
             Err(error) if args.only.is_empty() && !is_interrupted() => {
@@ -272,7 +282,7 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
 }
 
 /// Kills under a small load.
-fn kills(args: &Args, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
+fn kills(args: &Args, plan: &BenchmarkPlan, report: &mut Report) -> anyhow::Result<()> {
     let kills = args.kills.unwrap_or(args.either(KILLS, QUICK_KILLS));
     let outage = args.either(OUTAGE, QUICK_OUTAGE);
     let scene = faults::Scene::start(args.dir.clone())?;
@@ -280,7 +290,7 @@ fn kills(args: &Args, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
 }
 
 /// Runs the benchmarks that need a filled volume.
-fn figures(args: &Args, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
+fn figures(args: &Args, plan: &BenchmarkPlan, report: &mut Report) -> anyhow::Result<()> {
     let mut scene = Scene::start(args.dir.clone())?;
     if plan.idle {
         let time = args.either(IDLE, QUICK_IDLE);
@@ -353,7 +363,8 @@ mod tests {
         for text in shown() {
             let words = ["tidewater-bench"].into_iter().chain(text.split_whitespace());
             let args = Args::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
-            let plan = Plan::new(&args.only, args.quick).unwrap_or_else(|e| panic!("{text}: {e}"));
+            let plan = BenchmarkPlan::new(&args.only, args.quick)
+                .unwrap_or_else(|e| panic!("{text}: {e}"));
             args.comparison(Path::new("")).check().unwrap_or_else(|e| panic!("{text}: {e}"));
             let compares = !plan.references.is_empty() || !plan.cases.is_empty();
             assert!(

@@ -101,7 +101,7 @@ pub enum Reference {
 /// The selected benchmarks, in execution order.
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "benchmarks are selected independently")]
-pub struct Plan {
+pub struct BenchmarkPlan {
     /// Stores to compare with.
     pub references: Vec<Reference>,
     /// Whether to run the jobs of the comparison even without another store.
@@ -122,7 +122,7 @@ pub struct Plan {
     pub faults: Vec<Scenario>,
 }
 
-impl Plan {
+impl BenchmarkPlan {
     /// Selects the benchmarks in `only`, or all if it is empty. `quick` skips the sustained job, and the
     /// comparison that needs a build of the last release, unless they are named.
     ///
@@ -195,9 +195,9 @@ fn known() -> Vec<&'static str> {
 mod tests {
     use super::*;
 
-    fn plan(only: &[&str], quick: bool) -> Plan {
+    fn plan(only: &[&str], quick: bool) -> BenchmarkPlan {
         let only: Vec<_> = only.iter().map(|name| (*name).to_owned()).collect();
-        Plan::new(&only, quick).expect("known names")
+        BenchmarkPlan::new(&only, quick).expect("known names")
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn an_unknown_name_is_reported_with_the_valid_ones() {
-        let error = Plan::new(&["randwrite".to_owned()], false).expect_err("unknown");
+        let error = BenchmarkPlan::new(&["randwrite".to_owned()], false).expect_err("unknown");
         assert!(error.to_string().contains("kills-secondary"), "{error}");
     }
 }

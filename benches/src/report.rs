@@ -14,7 +14,7 @@ use crate::{
         Column::{Left, Right},
         row,
     },
-    targets::{Target, Unit, Verdict, at_most, target},
+    targets::{Target, TargetOutcome, Unit, at_most, target},
 };
 
 /// Memory of a chunkserver under load, MiB.
@@ -27,7 +27,7 @@ const SHOWN_PERCENT: f64 = 1.0;
 pub struct Row {
     what: String,
     measured: String,
-    target: Option<(String, Verdict)>,
+    target: Option<(String, TargetOutcome)>,
     beside: String,
 }
 
@@ -39,7 +39,7 @@ impl Row {
 
     /// Adds a target and its verdict.
     #[must_use]
-    pub fn judged(self, target: String, verdict: Verdict) -> Self {
+    pub fn judged(self, target: String, verdict: TargetOutcome) -> Self {
         Self { target: Some((target, verdict)), ..self }
     }
 
@@ -98,7 +98,7 @@ impl Report {
     fn missed(&self) -> Vec<[String; 4]> {
         let mut missed: Vec<_> = self.comparisons.iter().flat_map(Comparison::missed).collect();
         for row in self.rows() {
-            if let Some((target, Verdict::Missed(share))) = row.target {
+            if let Some((target, TargetOutcome::Missed(share))) = row.target {
                 missed.push([row.what, row.measured, target, format!("{share:.2}")]);
             }
         }
@@ -342,7 +342,7 @@ mod tests {
             ],
             rows: vec![
                 Row::new("gap".to_owned(), "p99 200 ms".to_owned())
-                    .judged("100 ms".to_owned(), Verdict::Missed(2.0)),
+                    .judged("100 ms".to_owned(), TargetOutcome::Missed(2.0)),
             ],
             ..Report::default()
         }

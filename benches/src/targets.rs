@@ -65,14 +65,14 @@ pub fn target(job: &str) -> Option<&'static Target> {
 
 /// Whether a measurement meets its target.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Verdict {
+pub enum TargetOutcome {
     /// The target is met.
     Met,
     /// The target is missed. Holds the ratio of measurement to target.
     Missed(f64),
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for TargetOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Met => f.write_str("met"),
@@ -82,13 +82,13 @@ impl fmt::Display for Verdict {
 }
 
 /// Compares a value with an upper bound.
-pub fn at_most(value: f64, most: f64) -> Verdict {
-    if value <= most { Verdict::Met } else { Verdict::Missed(value / most) }
+pub fn at_most(value: f64, most: f64) -> TargetOutcome {
+    if value <= most { TargetOutcome::Met } else { TargetOutcome::Missed(value / most) }
 }
 
 /// Compares a value with a lower bound.
-pub fn at_least(value: f64, least: f64) -> Verdict {
-    if value >= least { Verdict::Met } else { Verdict::Missed(value / least) }
+pub fn at_least(value: f64, least: f64) -> TargetOutcome {
+    if value >= least { TargetOutcome::Met } else { TargetOutcome::Missed(value / least) }
 }
 
 #[cfg(test)]
@@ -116,10 +116,10 @@ mod tests {
 
     #[test]
     fn a_nan_result_misses_every_target() {
-        assert_eq!(at_least(0.6, 0.6), Verdict::Met);
-        assert_eq!(at_least(0.3, 0.6), Verdict::Missed(0.5));
+        assert_eq!(at_least(0.6, 0.6), TargetOutcome::Met);
+        assert_eq!(at_least(0.3, 0.6), TargetOutcome::Missed(0.5));
         for verdict in [at_least(f64::NAN, 0.6), at_most(f64::NAN, 1.5)] {
-            assert!(matches!(verdict, Verdict::Missed(_)), "{verdict:?}");
+            assert!(matches!(verdict, TargetOutcome::Missed(_)), "{verdict:?}");
         }
     }
 }

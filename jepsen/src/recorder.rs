@@ -23,10 +23,10 @@ const COUNTER_BITS: u32 = 24;
 pub(crate) struct Recorder {
     begun: Instant,
     next_process: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<Recording>,
 }
 
-struct State {
+struct Recording {
     events: Vec<Event>,
     /// Processes with an operation in flight.
     open: BTreeSet<u64>,
@@ -39,11 +39,11 @@ impl Recorder {
     /// Records into a file of JSON lines.
     pub(crate) fn new(file: File) -> Self {
         let out = BufWriter::new(file);
-        let state = State { events: Vec::new(), open: BTreeSet::new(), out, broken: None };
+        let state = Recording { events: Vec::new(), open: BTreeSet::new(), out, broken: None };
         Self { begun: Instant::now(), next_process: AtomicU64::new(0), state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Recording> {
         self.state.lock().expect("no panic while held")
     }
 

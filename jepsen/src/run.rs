@@ -15,7 +15,7 @@ use tidewater_client::rpc::Tier;
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 
 use crate::{
-    checker::{Rank, Verdict, judge},
+    checker::{CheckVerdict, Rank, judge},
     clients::Clients,
     direct_reads::DirectReads,
     final_checks, health,
@@ -80,7 +80,7 @@ pub struct RunSpec {
 #[derive(Debug)]
 pub struct Outcome {
     /// Each checker's name and verdict.
-    pub verdicts: Vec<(&'static str, Verdict)>,
+    pub verdicts: Vec<(&'static str, CheckVerdict)>,
     /// The impact of each fault.
     pub bites: Vec<Bite>,
     /// Problems outside the checkers' scope, such as unexpected exits and timeouts.
@@ -103,7 +103,7 @@ pub struct LeftOut {
 impl Outcome {
     /// The verdict on what clients saw; a run that did not go as planned proves nothing.
     pub fn judged(&self) -> Rank {
-        let worst = Verdict::worst(self.verdicts.iter().map(|(_, verdict)| verdict));
+        let worst = CheckVerdict::worst(self.verdicts.iter().map(|(_, verdict)| verdict));
         if self.trouble.is_empty() { worst } else { worst.max(Rank::Unknown) }
     }
 

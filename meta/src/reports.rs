@@ -21,7 +21,7 @@ use crate::{
         mounts::MountReports,
         processes::Processes,
     },
-    state::State,
+    state::ClusterState,
     sync::lock,
 };
 
@@ -104,7 +104,7 @@ impl Clients {
     /// Records the report of the process that holds `sessions`.
     pub(crate) fn record_resources(
         &self,
-        state: &State,
+        state: &ClusterState,
         sessions: &[u64],
         report: Option<ProcessResources>,
         now: Millis,

@@ -27,7 +27,7 @@ use crate::{
     predictor::inline::InlinePredictor,
     schedule::{Planner, Timeouts, fleet, plan::plan, snapshot::Cuts},
     state::{
-        State,
+        ClusterState,
         apply::{apply, segments::is_news},
         command::{
             Active, Attach, ChangeSet, Command as Entry, CreateSegment, CreateVolume, Proposal,
@@ -95,7 +95,7 @@ pub struct Registration {
 /// The replicated state together with leader-local state.
 #[derive(Debug)]
 pub struct SimMeta {
-    state: State,
+    state: ClusterState,
     revision: Revision,
     detector: Detector,
     planner: Planner,
@@ -189,7 +189,7 @@ impl SimMeta {
     /// Creates an initialised cluster whose leader starts at `now`.
     pub fn new(cluster: &str, segment_bytes: u64, waits: Waits, now: Millis) -> Self {
         let mut meta = Self {
-            state: State::default(),
+            state: ClusterState::default(),
             revision: Revision(0),
             detector: Detector::new(waits.server_dead_after_ms, now),
             planner: Planner::default(),

@@ -6,7 +6,7 @@ use tidewater_proto::{
 };
 
 use crate::state::{
-    State,
+    ClusterState,
     apply::apply,
     command::{Command, CreateVolume, InitCluster, Proposal, RegisterServer},
     hosts::{self, Purpose},
@@ -104,7 +104,7 @@ pub(crate) fn volume(name: &str, replicas: u8) -> CreateVolume {
 
 /// A state and the index of its last command.
 pub(crate) struct World {
-    pub(crate) state: State,
+    pub(crate) state: ClusterState,
     pub(crate) revision: u64,
 }
 
@@ -116,7 +116,7 @@ impl World {
 
     /// Like [`Self::new`], but created at feature level `level`.
     pub(crate) fn at_level(level: u32, servers: u64) -> Self {
-        let mut world = Self { state: State::default(), revision: 0 };
+        let mut world = Self { state: ClusterState::default(), revision: 0 };
         let init = InitCluster { uuid: "test".to_owned(), segment_bytes: MIB, level };
         world.run(Command::InitCluster(init)).expect("init");
         for id in 1..=servers {

@@ -84,7 +84,7 @@ impl FromStr for Scheme {
 
 /// How and when a volume's data is coded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Policy {
+pub struct CodingPolicy {
     /// The scheme of new bases.
     pub scheme: Scheme,
     /// Time without a write after which a chunk is coded. With `None`, data is coded only on request.
@@ -213,7 +213,7 @@ impl Base {
 pub struct Coding {
     /// The volume's policy. Without one, no base is started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<Policy>,
+    pub policy: Option<CodingPolicy>,
     /// The unfinished order, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Order>,

@@ -12,7 +12,7 @@ use crate::{
         Column::{Left, Right},
         row,
     },
-    targets::{Verdict, at_least, at_most},
+    targets::{TargetOutcome, at_least, at_most},
 };
 
 /// Bounds on the ratios of a job. Throughput has a lower bound, and the others have upper bounds.
@@ -103,8 +103,8 @@ impl Pair {
     }
 
     /// Each figure that has a goal, with its ratio, bound and verdict.
-    fn verdicts(&self) -> impl Iterator<Item = (&'static str, f64, f64, Verdict)> {
-        type Judge = fn(f64, f64) -> Verdict;
+    fn verdicts(&self) -> impl Iterator<Item = (&'static str, f64, f64, TargetOutcome)> {
+        type Judge = fn(f64, f64) -> TargetOutcome;
         let figures: [(_, _, _, Judge); 4] = [
             ("throughput", self.iops, self.goals.throughput, at_least),
             ("p99", self.p99_us, self.goals.p99, at_most),
@@ -190,7 +190,7 @@ impl Comparison {
         let mut missed = Vec::new();
         for pair in &self.pairs {
             for (figure, ratio, bound, verdict) in pair.verdicts() {
-                if let Verdict::Missed(share) = verdict {
+                if let TargetOutcome::Missed(share) = verdict {
                     let name = format!("{}, {}: {figure}", self.title, pair.name);
                     let [ratio, bound, share] = [ratio, bound, share].map(|x| format!("{x:.2}"));
                     missed.push([name, ratio, bound, share]);

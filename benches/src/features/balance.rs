@@ -10,7 +10,7 @@ use tidewater_demo::contention::{self, Program, Spec, fleet};
 use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Cost, HORIZON, Policy, Segment, Server, Timeline, Volume, defaults},
+    balancer::{self, Cost, HORIZON, RoundLimits, Segment, Server, Timeline, Volume, defaults},
     forecast::Quantiles,
     planner::Demand,
 };
@@ -161,7 +161,7 @@ fn round(volumes: usize, load: f32) -> anyhow::Result<()> {
     const ROUNDS: usize = 8;
     let timeline = Timeline::predictive(INTERVAL_SECONDS, Some(DAY_STEPS), []);
     let mut cluster = large_cluster(volumes, load, &timeline);
-    let policy = Policy {
+    let policy = RoundLimits {
         bytes_per_second: defaults::COPY_BYTES_PER_SECOND,
         probation_seconds: defaults::PROBATION_STEPS as f64 * INTERVAL_SECONDS,
         budget_bytes: defaults::BUDGET_BYTES,

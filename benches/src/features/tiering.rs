@@ -10,7 +10,7 @@ use anyhow::Context;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_base::block_trace::{self, Request};
 use tidewater_chunkserver::tiering::{
-    Access, ChunkId, Location, Placement, Policy, Room, SegmentKey,
+    Access, ChunkId, Location, Placement, Room, SegmentKey, ShardTiering,
 };
 use tidewater_demo::slow_tier::{Excerpt, HDD_LATENCY, Rig, Tiering, mean_ms, side_by_side};
 use tidewater_launcher::DeviceSpec;
@@ -180,7 +180,7 @@ impl Placement for Tebibyte {
 
 fn policy_cost() {
     const ACCESSES: u32 = 1_000_000;
-    let mut policy = Policy::new(HDD_LATENCY);
+    let mut policy = ShardTiering::new(HDD_LATENCY);
     let mut random = StdRng::seed_from_u64(1);
     let room = |capacity| Some(Room { capacity, ..Room::default() });
     policy.set_rooms([room(102 << 10), None, room(1 << 20)]);

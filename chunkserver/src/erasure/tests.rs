@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use tidewater_proto::{
     coded::CodedMap,
     entry::Change,
-    erasure::{Base, BaseId, BaseState, ChunkSet, Coding, Order, Policy, Report, Scheme},
+    erasure::{Base, BaseId, BaseState, ChunkSet, Coding, CodingPolicy, Order, Report, Scheme},
     geometry::{CHUNK_BYTES, Extent, SEGMENT_BYTES},
     ids::{Epoch, Revision, Sequence},
 };
@@ -38,7 +38,7 @@ fn extent(chunks: &Range<u32>) -> Extent {
 
 impl Segment {
     fn new(replicated: Range<u32>, cold: Range<u32>) -> Self {
-        let policy = Some(Policy { scheme: SCHEME, cold_after_ms: Some(1_000) });
+        let policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: Some(1_000) });
         Self {
             job: Job::default(),
             now: Time(0),

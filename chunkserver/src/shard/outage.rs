@@ -17,7 +17,7 @@ use tidewater_proto::{
 use super::{Replicas, Shard, ShardReport, last_copy};
 use crate::{
     replica::{Reason, Time},
-    store::device::State,
+    store::device::ServiceState,
 };
 
 /// The holds that may end in one turn of the event loop (INV-BOUND). Each rebuilds the index of one replica.
@@ -72,7 +72,7 @@ impl Shard {
         self.transfers.discard_chunks(id);
         if let Some(segment) = self.disown(id) {
             tracing::warn!(replica = %id, %segment, "replica is out of service with its device");
-            if state.is_none_or(|state| state == State::Failed) {
+            if state.is_none_or(|state| state == ServiceState::Failed) {
                 self.report_lost(segment);
             }
         }
@@ -95,12 +95,12 @@ impl Shard {
             let segment = self.replicas.lost.get(&id).map(|held| held.segment);
             if self.replicas.retired.contains_key(&id) || segment.is_none() && !is_fragment {
                 released.insert(id);
-            } else if state == Some(State::Failed) {
+            } else if state == Some(ServiceState::Failed) {
                 released.extend(self.replicas.is_spare(id, now).then_some(id));
                 if let Some(segment) = segment.filter(|s| !self.replicas.missing.contains(s)) {
                     self.report_lost(segment);
                 }
-            } else if state == Some(State::InService)
+            } else if state == Some(ServiceState::InService)
                 && returned < RETURNS_MAX
                 && self.try_return(id)
             {

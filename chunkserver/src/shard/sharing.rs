@@ -29,8 +29,8 @@ use super::{
 use crate::{
     replica::{RequestId, Time},
     sharing::{
-        self, Arrival, Demand, Direction, Grant, Holdings, JournalQueue, Objective, SharedBudget,
-        Verdict,
+        self, Arrival, ArrivalDecision, Demand, Direction, Grant, Holdings, JournalQueue,
+        Objective, SharedBudget,
     },
     store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };
@@ -282,16 +282,16 @@ impl Sharing {
             may_wait: self.waiting.has_room_for(volume, &request),
         };
         match cx.schedule(device, |scheduler| scheduler.submit(direction, arrival)) {
-            Verdict::Uncontended => return Some(request),
-            Verdict::Start(grant) => cx.start(queue, grant, request),
-            Verdict::Wait => {
+            ArrivalDecision::Uncontended => return Some(request),
+            ArrivalDecision::Start(grant) => cx.start(queue, grant, request),
+            ArrivalDecision::Wait => {
                 if share_of(&self.shares, volume).is_some_and(has_slo) {
                     self.objectives.entry(volume).or_default().delayed();
                 }
                 self.waiting.insert(queue, &arrival, request, cx.local.now());
                 self.start_next(cx, queue);
             }
-            Verdict::Refuse => {
+            ArrivalDecision::Refuse => {
                 cx.local.counters.sharing.refused.fetch_add(1, Relaxed);
                 cx.events.reply(id, Reply::Refused(Refusal::Busy));
             }

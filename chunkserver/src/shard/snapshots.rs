@@ -23,7 +23,7 @@ use super::{
 use crate::{
     replica::{self, Event, Mark, RequestId, Time},
     sharing::{Claimant, Holdings, Rotation, SharedBudget},
-    snapshot::{self, Probe, SegmentSnapshots, Step, Stored, TABLE_CHUNK, Verdict},
+    snapshot::{self, GateDecision, Probe, SegmentSnapshots, Step, Stored, TABLE_CHUNK},
     store::{Backpressure, Contents, Destaging, Journal, Tier},
 };
 
@@ -460,7 +460,7 @@ impl Snapshots {
                     context.has_block_maps = id.has(Mark::BlockMaps);
                     state.probed(&request.action, probe, reply, context)
                 });
-                if verdict == Verdict::Wait {
+                if verdict == GateDecision::Wait {
                     self.due.insert(segment);
                 }
                 self.execute(cx, replica, &mut kept, (id, request), verdict);
@@ -573,14 +573,14 @@ impl Snapshots {
         if let Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } = request.action
             && self.indexes.is_leaving(request.segment)
         {
-            return self.execute(cx, replica, kept, (id, request), Verdict::Wait);
+            return self.execute(cx, replica, kept, (id, request), GateDecision::Wait);
         }
         let verdict = self.with_state(cx, replica, kept, |state, context| {
             context.has_block_maps = id.has(Mark::BlockMaps);
             state.judge(&request.action, context)
         });
         // Backups and copy-ups read whole chunks once, and must not displace anything from a fast tier.
-        if let Verdict::Probe(Probe::Snapshot(_), Action::Read { extent }) = &verdict
+        if let GateDecision::Probe(Probe::Snapshot(_), Action::Read { extent }) = &verdict
             && matches!(request.action, Action::ReadSnapshot { extent, .. } if extent.len() < CHUNK_BYTES)
         {
             cx.events.push(ShardEvent::SnapshotRead(request.segment, *extent));
@@ -594,15 +594,15 @@ impl Snapshots {
         replica: ReplicaId,
         kept: &mut Kept,
         (id, request): Queued,
-        verdict: Verdict,
+        verdict: GateDecision,
     ) {
         let is_read = matches!(request.action, Action::Read { .. } | Action::Extents { .. });
         match verdict {
-            Verdict::Pass if is_read || cx.backpressure().room() => {
+            GateDecision::Pass if is_read || cx.backpressure().room() => {
                 cx.events.pass(replica, id, request);
             }
-            Verdict::Pass | Verdict::Wait => {
-                if verdict == Verdict::Pass {
+            GateDecision::Pass | GateDecision::Wait => {
+                if verdict == GateDecision::Pass {
                     self.crowded.insert(request.segment);
                 }
                 // Each pass admits a request anew, so a segment that stalls loses its place.
@@ -613,12 +613,12 @@ impl Snapshots {
                 self.waiting_bytes.take(kept.claimant.volume, bytes);
                 kept.waiting.push_back((id, request));
             }
-            Verdict::Answer(reply) => cx.events.reply(id, reply),
-            Verdict::Probe(probe, action) => {
+            GateDecision::Answer(reply) => cx.events.reply(id, reply),
+            GateDecision::Probe(probe, action) => {
                 kept.probes += 1;
                 self.submit(cx, replica, kept, Purpose::Client(probe, (id, request)), action);
             }
-            Verdict::Substitute(step, action) => {
+            GateDecision::Substitute(step, action) => {
                 if step == Step::Clear {
                     cx.events.push(ShardEvent::RefuseUnsequenced(replica));
                 }

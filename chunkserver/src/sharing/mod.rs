@@ -26,7 +26,7 @@ use tidewater_proto::geometry::BLOCK_BYTES;
 pub(crate) use budget::{Claimant, Holdings, SharedBudget};
 pub(crate) use journal_queue::JournalQueue;
 pub(crate) use objective::Objective;
-pub(crate) use queue::{Arrival, Demand, Grant, Verdict};
+pub(crate) use queue::{Arrival, ArrivalDecision, Demand, Grant};
 pub(crate) use rotation::Rotation;
 pub(crate) use scheduler::{Direction, Scheduler};
 

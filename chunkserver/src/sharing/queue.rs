@@ -65,7 +65,7 @@ pub(crate) struct Grant {
 
 /// The decision on an [`Arrival`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ArrivalDecision {
     /// No other volume uses the device. The request starts, and nothing is recorded.
     Uncontended,
     Start(Grant),
@@ -134,7 +134,7 @@ impl FairQueue {
         &mut self.shards[shard]
     }
 
-    pub(super) fn submit(&mut self, arrival: Arrival) -> Verdict {
+    pub(super) fn submit(&mut self, arrival: Arrival) -> ArrivalDecision {
         let Arrival { shard, id, demand, is_blocked, may_wait } = arrival;
         self.backlog(shard).is_blocked = is_blocked;
         self.window.note_blocked(is_blocked);
@@ -148,19 +148,19 @@ impl FairQueue {
         let is_light = flow.waiting == 0 && start + demand.span(LIGHT_COST) <= self.clock;
         let starts = is_light || has_room;
         if !starts && !may_wait {
-            return Verdict::Refuse;
+            return ArrivalDecision::Refuse;
         }
         flow.next = start + demand.span(demand.cost);
         let grant = Grant { id, demand, is_light };
         if starts {
             self.start(start);
-            return Verdict::Start(grant);
+            return ArrivalDecision::Start(grant);
         }
         flow.waiting += 1;
         self.waiting += 1;
         self.arrivals += 1;
         self.shards[shard].requests.insert((start, self.arrivals), grant);
-        Verdict::Wait
+        ArrivalDecision::Wait
     }
 
     /// Moves a volume's tags forward after a large rise of its weight. Otherwise the new weight would apply only after

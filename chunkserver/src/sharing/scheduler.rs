@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tidewater_proto::ids::VolumeId;
 
 use super::{
-    Arrival, BLOCK_COST, Demand, Verdict,
+    Arrival, ArrivalDecision, BLOCK_COST, Demand,
     queue::FairQueue,
     window::{self, Window},
 };
@@ -102,12 +102,14 @@ impl Scheduler {
         self.active.len() > 1
     }
 
-    pub(crate) fn submit(&mut self, direction: Direction, arrival: Arrival) -> Verdict {
+    pub(crate) fn submit(&mut self, direction: Direction, arrival: Arrival) -> ArrivalDecision {
         if !self.contends(direction, arrival.demand) {
-            return Verdict::Uncontended;
+            return ArrivalDecision::Uncontended;
         }
         let verdict = self.queue(direction).submit(arrival);
-        if direction == Direction::Read && matches!(verdict, Verdict::Wait | Verdict::Refuse) {
+        if direction == Direction::Read
+            && matches!(verdict, ArrivalDecision::Wait | ArrivalDecision::Refuse)
+        {
             self.delay_sweeps = IDLE_SWEEPS;
         }
         verdict

@@ -7,7 +7,7 @@ use proptest::{collection::vec, prelude::*};
 use tidewater_proto::{ids::VolumeId, rpc::VolumeShare};
 
 use super::{
-    Arrival, BLOCK_COST, Demand, Direction, Grant, Objective, Scheduler, Verdict, cost,
+    Arrival, ArrivalDecision, BLOCK_COST, Demand, Direction, Grant, Objective, Scheduler, cost,
     window::SIZE_MIN,
 };
 use crate::replica::{RequestId, Time};
@@ -53,10 +53,10 @@ fn shares(clients: &[Client], block_us: u64, latency_us: u64, seconds: u64) -> V
                 let id = index as u64;
                 let request = arrival(client.shard, id, id + 1, client.weight, client.cost);
                 match scheduler.submit(Direction::Read, request) {
-                    Verdict::Uncontended => started.push((index, None)),
-                    Verdict::Start(grant) => started.push((index, Some(grant))),
-                    Verdict::Wait => {}
-                    Verdict::Refuse => panic!("the request may wait"),
+                    ArrivalDecision::Uncontended => started.push((index, None)),
+                    ArrivalDecision::Start(grant) => started.push((index, Some(grant))),
+                    ArrivalDecision::Wait => {}
+                    ArrivalDecision::Refuse => panic!("the request may wait"),
                 }
             }
         }
@@ -161,16 +161,16 @@ proptest! {
                     let request = arrival(shard, id, volume, weight, cost(blocks * 4096));
                     let request = Arrival { is_blocked: blocked[shard], may_wait, ..request };
                     let verdict = scheduler.submit(Direction::Write, request);
-                    let impossible = if may_wait { Verdict::Refuse } else { Verdict::Wait };
+                    let impossible = if may_wait { ArrivalDecision::Refuse } else { ArrivalDecision::Wait };
                     prop_assert_ne!(verdict, impossible);
-                    if verdict != Verdict::Refuse {
+                    if verdict != ArrivalDecision::Refuse {
                         unstarted.0.entry((shard, VolumeId(volume))).or_default().push_back(request.id);
                     }
-                    if let Verdict::Start(grant) = verdict {
+                    if let ArrivalDecision::Start(grant) = verdict {
                         prop_assert!(grant.is_light || !blocked[shard]);
                         running.push_back(grant);
                     }
-                    if matches!(verdict, Verdict::Start(_) | Verdict::Uncontended) {
+                    if matches!(verdict, ArrivalDecision::Start(_) | ArrivalDecision::Uncontended) {
                         unstarted.start(shard, VolumeId(volume), request.id);
                     }
                 }
@@ -211,7 +211,7 @@ proptest! {
 fn fill_window(scheduler: &mut Scheduler) -> Vec<Grant> {
     scheduler.charge_replicated(arrival(0, 0, 9, 100, BLOCK_COST).demand);
     let submit = |id| match scheduler.submit(Direction::Read, arrival(0, id, 1, 100, BLOCK_COST)) {
-        Verdict::Start(grant) => Some(grant),
+        ArrivalDecision::Start(grant) => Some(grant),
         _ => None,
     };
     (0..10_000).map_while(submit).collect()
@@ -223,15 +223,15 @@ fn a_volume_is_unscheduled_until_another_arrives_and_again_after_it_leaves() {
     let read = |scheduler: &mut Scheduler, volume| {
         scheduler.submit(Direction::Read, arrival(0, 1, volume, 100, BLOCK_COST))
     };
-    assert!((0..10_000).all(|_| read(&mut scheduler, 1) == Verdict::Uncontended));
+    assert!((0..10_000).all(|_| read(&mut scheduler, 1) == ArrivalDecision::Uncontended));
     assert_eq!(scheduler.sole_volume(), Some(VolumeId(1)));
-    assert_ne!(read(&mut scheduler, 2), Verdict::Uncontended);
+    assert_ne!(read(&mut scheduler, 2), ArrivalDecision::Uncontended);
     assert_eq!(scheduler.sole_volume(), None);
     for second in 1..=5 {
-        assert_ne!(read(&mut scheduler, 1), Verdict::Uncontended);
+        assert_ne!(read(&mut scheduler, 1), ArrivalDecision::Uncontended);
         scheduler.tick(0, Time(second * SECOND_US));
     }
-    assert_eq!(read(&mut scheduler, 1), Verdict::Uncontended);
+    assert_eq!(read(&mut scheduler, 1), ArrivalDecision::Uncontended);
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_quiet_volume_overtakes_a_backlog_until_its_credit_is_spent() {
     fill_window(&mut scheduler);
     let is_light = |id: &u64| {
         let verdict = scheduler.submit(Direction::Read, arrival(1, *id, 2, 1, BLOCK_COST));
-        matches!(verdict, Verdict::Start(Grant { is_light: true, .. }))
+        matches!(verdict, ArrivalDecision::Start(Grant { is_light: true, .. }))
     };
     assert_eq!((0..1_000).take_while(is_light).count(), 33);
 }
@@ -252,7 +252,7 @@ fn a_much_higher_weight_also_applies_to_waiting_requests() {
     let mut submit = |volume, weight, count| {
         for _ in 0..count {
             let request = arrival(0, volume, volume, weight, BLOCK_COST);
-            if let Verdict::Start(grant) = scheduler.submit(Direction::Read, request) {
+            if let ArrivalDecision::Start(grant) = scheduler.submit(Direction::Read, request) {
                 running.push(grant);
             }
         }
@@ -274,7 +274,7 @@ fn reads_from_memory_cost_nothing() {
     fill_window(&mut scheduler);
     for id in 0..1_000 {
         let verdict = scheduler.submit(Direction::Read, arrival(0, id, 2, 100, BLOCK_COST));
-        let Verdict::Start(grant) = verdict else { panic!("read {id}: {verdict:?}") };
+        let ArrivalDecision::Start(grant) = verdict else { panic!("read {id}: {verdict:?}") };
         scheduler.queue(Direction::Read).cancel(grant);
     }
 }
@@ -297,7 +297,7 @@ fn destaging_and_reads_each_overtake_the_other_while_behind() {
     let mut scheduler = Scheduler::new(false);
     let read = |scheduler: &mut Scheduler| {
         let verdict = scheduler.submit(Direction::Read, arrival(0, 1, 2, 100, BLOCK_COST));
-        let Verdict::Start(grant) = verdict else { panic!("{verdict:?}") };
+        let ArrivalDecision::Start(grant) = verdict else { panic!("{verdict:?}") };
         scheduler.queue(Direction::Read).finish(grant);
         grant.is_light
     };

@@ -26,7 +26,7 @@ const COPIES_MAX: usize = 16;
 
 /// What to do with a client request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum GateDecision {
     /// Give it to the replica now. The verdict is void after any other call to the state machine.
     Pass,
     /// Ask again after the state machine has made progress.
@@ -39,8 +39,8 @@ pub(crate) enum Verdict {
     Substitute(Step, Action<Payload>),
 }
 
-pub(super) fn refuse(refusal: Refusal) -> Verdict {
-    Verdict::Answer(Reply::Refused(refusal))
+pub(super) fn refuse(refusal: Refusal) -> GateDecision {
+    GateDecision::Answer(Reply::Refused(refusal))
 }
 
 /// Whether a step or an unsaved edit concerns the whole of a live chunk.
@@ -73,9 +73,9 @@ impl Gate<'_> {
         action: &Action<Payload>,
         extent: Extent,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         if !self.area.store.is_synced() || self.cut.holds_writes() {
-            Verdict::Wait
+            GateDecision::Wait
         } else if inherits_any(self.table(), extent, context.stored) {
             self.judge_inherited_change(action, extent, context)
         } else {
@@ -88,7 +88,7 @@ impl Gate<'_> {
         action: &Action<Payload>,
         extent: Extent,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         let map = context.stored.inherited();
         let compares = matches!(action, Action::Compare { .. });
         if !map.is_installed() && context.has_block_maps && context.may_use_blocks {
@@ -96,7 +96,7 @@ impl Gate<'_> {
         }
         let is_whole = extent.whole_chunks() == extent.chunks() && !compares;
         if !(is_whole || map.is_installed() && context.has_block_maps) {
-            return Verdict::Answer(Reply::Inherited);
+            return GateDecision::Answer(Reply::Inherited);
         }
         if !map.is_installed() {
             let data = if let Action::Write { data, .. } = action { Some(data) } else { None };
@@ -105,7 +105,7 @@ impl Gate<'_> {
         // Only the client can read the parent, which a comparison or a partly changed block needs.
         let is_inherited = |block: u32| map.blocks(block / BLOCKS).contains(block % BLOCKS);
         if compares || extent.edge_blocks().any(is_inherited) {
-            return Verdict::Answer(Reply::InheritedEdges);
+            return GateDecision::Answer(Reply::InheritedEdges);
         }
         self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
     }
@@ -116,17 +116,19 @@ impl Gate<'_> {
         extent: Extent,
         data: Option<&Payload>,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         if !context.may_replace {
-            return Verdict::Answer(Reply::Inherited);
+            return GateDecision::Answer(Reply::Inherited);
         }
         if let Some(refusal) = self.area.failures.of_table() {
             return refuse(refusal);
         }
         match self.preserve_shared(extent, true, context) {
             // A substitute bypasses the shard's admission control.
-            Verdict::Pass if !context.has_room => Verdict::Wait,
-            Verdict::Pass => self.whole_chunks.replace(extent, data, &mut self.area.store, context),
+            GateDecision::Pass if !context.has_room => GateDecision::Wait,
+            GateDecision::Pass => {
+                self.whole_chunks.replace(extent, data, &mut self.area.store, context)
+            }
             other => other,
         }
     }
@@ -137,7 +139,7 @@ impl Gate<'_> {
         extent: Extent,
         data: &Payload,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         let chunk = extent.chunks().start;
         let map = context.stored.inherited();
         let is_whole = extent == chunks_extent(chunk, 1);
@@ -147,13 +149,13 @@ impl Gate<'_> {
         }
         if !self.area.store.is_synced() || self.is_busy(chunk) || self.inheritance.is_filling(chunk)
         {
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         // Any other extent stands for a chunk that is a hole in the parent.
         let range = if is_range { extent } else { chunks_extent(chunk, 1) };
         let due = self.inherited(chunk, context.stored) & BlockSet::within(chunk, range.blocks());
         if due.is_empty() {
-            return Verdict::Probe(Probe::Barrier, Action::Extents { extent: range });
+            return GateDecision::Probe(Probe::Barrier, Action::Extents { extent: range });
         }
         let failures = &self.area.failures;
         if let Some(refusal) = failures.of_chunks(chunk..chunk + 1).or(failures.of_table()) {
@@ -172,7 +174,7 @@ impl Gate<'_> {
         } else if self.may_start(context) {
             self.inheritance.copy_up(chunk, due, is_range.then_some((extent, data)), context);
         }
-        Verdict::Wait
+        GateDecision::Wait
     }
 
     /// Passes a change once no snapshot needs the present contents of its blocks.
@@ -181,7 +183,7 @@ impl Gate<'_> {
         extent: Extent,
         zeroes: bool,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         if let Some(refusal) = self.area.failures.of_chunks(extent.chunks()) {
             return refuse(refusal);
         }
@@ -192,13 +194,13 @@ impl Gate<'_> {
         for chunk in extent.chunks() {
             let blocks = BlockSet::within(chunk, extent.blocks());
             match self.preserve_chunk(chunk, blocks, zeroes, context) {
-                Verdict::Pass => self.assert_may_change(chunk, blocks, zeroes, context.stored),
+                GateDecision::Pass => self.assert_may_change(chunk, blocks, zeroes, context.stored),
                 // The loop continues, so that the other chunks are preserved in parallel.
-                Verdict::Wait => must_wait = true,
+                GateDecision::Wait => must_wait = true,
                 answer => return answer,
             }
         }
-        if must_wait { Verdict::Wait } else { Verdict::Pass }
+        if must_wait { GateDecision::Wait } else { GateDecision::Pass }
     }
 
     fn preserve_chunk(
@@ -207,33 +209,33 @@ impl Gate<'_> {
         blocks: BlockSet,
         zeroes: bool,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         if self.is_busy(chunk) || self.blocks.is_pending(chunk, blocks) {
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         if !self.table().is_shared(chunk) {
-            return Verdict::Pass;
+            return GateDecision::Pass;
         }
         let inherited = self.inherited(chunk, context.stored);
         if inherited.is_empty() && !context.stored.holds(chunk) {
             // Zeroing a hole changes nothing, and must work without free space.
             if zeroes {
-                return Verdict::Pass;
+                return GateDecision::Pass;
             }
             self.area.store.edit(Edit::Chunk(chunk)).preserve(chunk, None, false);
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         let follows_copy = chunk.checked_sub(1).is_some_and(|before| self.is_copied(before));
         let may_start = self.may_start(context);
         let change = Overwrite { chunk, blocks, inherited, zeroes, follows_copy, may_start };
         match self.blocks.require(change, self.area.store.table(), context) {
-            Need::Nothing => Verdict::Pass,
-            Need::Wait => Verdict::Wait,
+            Need::Nothing => GateDecision::Pass,
+            Need::Wait => GateDecision::Wait,
             // A version cannot record which of its blocks are inherited, so the client copies them up.
-            Need::Version if !inherited.is_empty() => Verdict::Answer(Reply::Inherited),
+            Need::Version if !inherited.is_empty() => GateDecision::Answer(Reply::Inherited),
             Need::Version => {
                 self.start_copy(chunk, context);
-                Verdict::Wait
+                GateDecision::Wait
             }
             Need::Refusal(refusal) => refuse(refusal),
         }

@@ -15,7 +15,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, BLOCKS, Context, Step, Stored, Verdict,
+    Area, BLOCKS, Context, GateDecision, Step, Stored,
     failures::Failures,
     gate::refuse,
     is_zero,
@@ -66,7 +66,7 @@ impl BlockInheritance {
     }
 
     /// Makes a request wait until the inherited map is installed.
-    pub(super) fn await_map(&mut self, area: &mut Area) -> Verdict {
+    pub(super) fn await_map(&mut self, area: &mut Area) -> GateDecision {
         if let Some(refusal) = area.failures.of_table() {
             return refuse(refusal);
         }
@@ -75,7 +75,7 @@ impl BlockInheritance {
             area.store.save_header();
         }
         self.wants_map = true;
-        Verdict::Wait
+        GateDecision::Wait
     }
 
     /// Installs the inherited map in place of the table's bits, and empties it after a flatten. The bits are exact only

@@ -53,7 +53,7 @@ use allocator::Allocator;
 use blocks::BlockStep;
 pub(crate) use blocks::IndexState;
 use failures::Failures;
-pub(crate) use gate::Verdict;
+pub(crate) use gate::GateDecision;
 pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS, RECORDS_MAX};
 pub(crate) use segment::SegmentSnapshots;
 pub(crate) use table::{TABLE_CHUNK, Table};

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, Context, Probe, Step, Stored, Verdict,
+    Area, Context, GateDecision, Probe, Step, Stored,
     blocks::{Blocks, IndexState},
     copies::{ChunkCopies, Job},
     cut::CutState,
@@ -126,19 +126,25 @@ impl SegmentSnapshots {
     }
 
     /// Judges a request and starts the copies that it must wait for.
-    pub(crate) fn judge(&mut self, action: &Action<Payload>, context: &mut Context<'_>) -> Verdict {
+    pub(crate) fn judge(
+        &mut self,
+        action: &Action<Payload>,
+        context: &mut Context<'_>,
+    ) -> GateDecision {
         match (action, self.area.store.loading()) {
             (Action::Read { extent } | Action::Extents { extent }, _)
                 if self.is_clearing(*extent) =>
             {
-                Verdict::Wait
+                GateDecision::Wait
             }
             // Only the state machine itself may write to the snapshot area.
             (Action::Copy { .. }, _) => refuse(Refusal::Invalid),
-            (Action::Flush { .. } | Action::Extents { .. } | Action::Locate(_), _) => Verdict::Pass,
-            (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
+            (Action::Flush { .. } | Action::Extents { .. } | Action::Locate(_), _) => {
+                GateDecision::Pass
+            }
+            (Action::Read { .. }, _) if self.passes_reads() => GateDecision::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
-            (_, Loading::Wanted | Loading::Running) => Verdict::Wait,
+            (_, Loading::Wanted | Loading::Running) => GateDecision::Wait,
             (Action::Read { extent }, _) => self.view().judge_clone_read(*extent, context.stored),
             (
                 Action::Write { extent, .. }
@@ -158,7 +164,7 @@ impl SegmentSnapshots {
         }
     }
 
-    /// Turns the reply to a probe into the client's, or starts the next probe. [`Verdict::Wait`] means that `action`
+    /// Turns the reply to a probe into the client's, or starts the next probe. [`GateDecision::Wait`] means that `action`
     /// must be judged again.
     pub(crate) fn probed(
         &mut self,
@@ -166,7 +172,7 @@ impl SegmentSnapshots {
         probe: Probe,
         reply: Reply,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         self.view().probed(action, probe, reply, context)
     }
 

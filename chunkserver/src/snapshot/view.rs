@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    BLOCKS, Context, Stored, Verdict,
+    BLOCKS, Context, GateDecision, Stored,
     blocks::Blocks,
     chunks_extent,
     copies::ChunkCopies,
@@ -57,8 +57,8 @@ pub(crate) struct Gather {
     is_exact: bool,
 }
 
-fn barrier(probe: Probe, extent: Extent) -> Verdict {
-    Verdict::Probe(probe, Action::Extents { extent })
+fn barrier(probe: Probe, extent: Extent) -> GateDecision {
+    GateDecision::Probe(probe, Action::Extents { extent })
 }
 
 fn is_in_pack(block: u32) -> bool {
@@ -66,8 +66,8 @@ fn is_in_pack(block: u32) -> bool {
 }
 
 /// The reply to a read of `extent`, of which the given blocks are inherited.
-fn read_reply(extent: Extent, inherited: BlockSet, own: impl FnOnce() -> Payload) -> Verdict {
-    Verdict::Answer(if inherited.is_empty() {
+fn read_reply(extent: Extent, inherited: BlockSet, own: impl FnOnce() -> Payload) -> GateDecision {
+    GateDecision::Answer(if inherited.is_empty() {
         Reply::Data(own())
     } else if inherited.len() as usize == extent.blocks().len() {
         Reply::Inherited
@@ -92,7 +92,7 @@ impl View<'_> {
         probe: Probe,
         reply: Reply,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         // A map of a snapshot and the usage may visit every record.
         if probe == Probe::Barrier && !matches!(action, Action::CopyUp { .. }) {
             context.work += self.store.table().index().blocks as usize;
@@ -104,20 +104,21 @@ impl View<'_> {
             }
             (_, _, Reply::Refused(refusal)) => refuse(refusal),
             (&Action::Read { extent }, Probe::Inherited(assumed), reply) => match reply {
-                _ if self.inherited_part(extent, stored) != assumed => Verdict::Wait,
+                _ if self.inherited_part(extent, stored) != assumed => GateDecision::Wait,
                 Reply::Data(own) => read_reply(extent, assumed, || own),
-                _ => Verdict::Answer(Reply::Inherited),
+                _ => GateDecision::Answer(Reply::Inherited),
             },
             (&Action::ReadSnapshot { snapshot, extent }, ..) => {
                 self.check_usage(extent).unwrap_or_else(|| self.usage(snapshot, extent, stored))
             }
             (&Action::MapSnapshot { snapshot, since, extent }, ..) => {
                 let verdict = self.check_map(snapshot, since, extent, context);
-                verdict
-                    .unwrap_or_else(|| Verdict::Answer(self.map(snapshot, since, extent, context)))
+                verdict.unwrap_or_else(|| {
+                    GateDecision::Answer(self.map(snapshot, since, extent, context))
+                })
             }
             // All that remains is a copy-up, whose entries are now committed.
-            _ => Verdict::Answer(Reply::Done(self.store.saved())),
+            _ => GateDecision::Answer(Reply::Done(self.store.saved())),
         }
     }
 
@@ -126,12 +127,12 @@ impl View<'_> {
     }
 
     /// The verdict on a request for `snapshot`, unless its blocks can be resolved now.
-    fn check_snapshot(&mut self, snapshot: u64) -> Option<Verdict> {
+    fn check_snapshot(&mut self, snapshot: u64) -> Option<GateDecision> {
         if !self.has(snapshot) {
             return Some(refuse(Refusal::Invalid));
         }
         match self.blocks.can_resolve(snapshot, self.store.table()) {
-            Ok(is_ready) => (!is_ready).then_some(Verdict::Wait),
+            Ok(is_ready) => (!is_ready).then_some(GateDecision::Wait),
             Err(refusal) => Some(refuse(refusal)),
         }
     }
@@ -187,9 +188,9 @@ impl View<'_> {
             & BlockSet::within(chunk, extent.blocks())
     }
 
-    pub(super) fn judge_clone_read(&self, extent: Extent, stored: &dyn Stored) -> Verdict {
+    pub(super) fn judge_clone_read(&self, extent: Extent, stored: &dyn Stored) -> GateDecision {
         if !inherits_any(self.store.table(), extent, stored) {
-            return Verdict::Pass;
+            return GateDecision::Pass;
         }
         if extent.chunks().len() > 1 {
             return refuse(Refusal::Invalid);
@@ -199,7 +200,7 @@ impl View<'_> {
         if inherited.len() as usize == extent.blocks().len() {
             barrier(Probe::Inherited(inherited), extent)
         } else {
-            Verdict::Probe(Probe::Inherited(inherited), Action::Read { extent })
+            GateDecision::Probe(Probe::Inherited(inherited), Action::Read { extent })
         }
     }
 
@@ -208,7 +209,7 @@ impl View<'_> {
         snapshot: u64,
         extent: Extent,
         stored: &dyn Stored,
-    ) -> Verdict {
+    ) -> GateDecision {
         if let USAGE | BLOCK_USAGE = snapshot {
             return self
                 .check_usage(extent)
@@ -225,7 +226,7 @@ impl View<'_> {
     }
 
     /// Reads the next blocks that are missing, or answers if there are none.
-    fn gather(&self, extent: Extent, places: &[Place], mut gather: Gather) -> Verdict {
+    fn gather(&self, extent: Extent, places: &[Place], mut gather: Gather) -> GateDecision {
         let count = places.len() as u32;
         let missing = |i: u32| match places[i as usize] {
             Place::Stored(block) if !gather.found.contains(i) => Some(block),
@@ -245,7 +246,7 @@ impl View<'_> {
             gather.reading_at = at;
             gather.generation = self.blocks.generation();
             let read = Action::Read { extent: Extent::of_blocks(at..at + end - first) };
-            return Verdict::Probe(Probe::Snapshot(Box::new(gather)), read);
+            return GateDecision::Probe(Probe::Snapshot(Box::new(gather)), read);
         }
         let is_inherited =
             |i: &u32| places[*i as usize] == Place::Inherited && !gather.found.contains(*i);
@@ -269,7 +270,7 @@ impl View<'_> {
         mut gather: Gather,
         reply: Reply,
         stored: &dyn Stored,
-    ) -> Verdict {
+    ) -> GateDecision {
         if let Some(verdict) = self.check_snapshot(snapshot) {
             return verdict;
         }
@@ -285,7 +286,7 @@ impl View<'_> {
             Reply::Refused(Refusal::Corrupt) if valid.len() < read.len() as u32 => {
                 return self.gather(extent, &places, Gather { is_exact: true, ..gather });
             }
-            reply => return Verdict::Answer(reply),
+            reply => return GateDecision::Answer(reply),
         };
         let block = |i: u32| &data.data[(i - read.start) as usize * BLOCK..][..BLOCK];
         // Zeroes are never packed, so these come from a pack that the replica has lost.
@@ -294,7 +295,7 @@ impl View<'_> {
         }
         if u64::from(valid.len()) * BLOCK_BYTES == extent.len() && extent.edge_blocks().count() == 0
         {
-            return Verdict::Answer(Reply::Data(data));
+            return GateDecision::Answer(Reply::Data(data));
         }
         gather.data.resize(places.len() * BLOCK, 0);
         for i in valid.runs().flatten() {
@@ -305,7 +306,7 @@ impl View<'_> {
     }
 
     /// The verdict on a request for the usage, unless it can be computed now.
-    fn check_usage(&mut self, extent: Extent) -> Option<Verdict> {
+    fn check_usage(&mut self, extent: Extent) -> Option<GateDecision> {
         if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
             return Some(refuse(Refusal::Invalid));
         }
@@ -313,11 +314,11 @@ impl View<'_> {
         // A damaged index leaves only the exclusive blocks unknown.
         let is_loading = self.blocks.can_resolve(oldest, self.store.table()) == Ok(false);
         (is_loading || !self.store.is_synced() || self.whole_chunks.has_clear())
-            .then_some(Verdict::Wait)
+            .then_some(GateDecision::Wait)
     }
 
     /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
-    fn usage(&self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
+    fn usage(&self, kind: u64, extent: Extent, stored: &dyn Stored) -> GateDecision {
         let mut usage = self.store.table().usage();
         let chunks = BTreeSet::from_iter(stored.chunks());
         usage.live = chunks.range(..TABLE_CHUNK).count() as u32 * BLOCKS;
@@ -335,7 +336,7 @@ impl View<'_> {
                 *count = count.div_ceil(BLOCKS);
             }
         }
-        Verdict::Answer(Reply::Data(Payload::new(extent, usage.encode().into())))
+        GateDecision::Answer(Reply::Data(Payload::new(extent, usage.encode().into())))
     }
 
     pub(super) fn judge_map(
@@ -344,7 +345,7 @@ impl View<'_> {
         since: Option<u64>,
         extent: Extent,
         context: &Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         let leases = (snapshot, since) == (LIVE, Some(INHERITED));
         self.check_map(snapshot, since, extent, context)
             .unwrap_or_else(|| barrier(if leases { Probe::Lease } else { Probe::Barrier }, extent))
@@ -357,13 +358,13 @@ impl View<'_> {
         since: Option<u64>,
         extent: Extent,
         context: &Context<'_>,
-    ) -> Option<Verdict> {
+    ) -> Option<GateDecision> {
         // An older primary would not wait for the lease of its predecessor.
         if since == Some(INHERITED) && !context.may_use_blocks {
             return Some(refuse(Refusal::Invalid));
         }
         if self.whole_chunks.is_clearing(extent) {
-            return Some(Verdict::Wait);
+            return Some(GateDecision::Wait);
         }
         let since = since.filter(|&id| id != PARENT && id != INHERITED);
         let mut ids = since.into_iter().chain([snapshot]).filter(|&id| id > UNPLACED);

@@ -19,7 +19,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, Context, Step, Stored, Verdict, chunks_extent, is_zero,
+    Area, Context, GateDecision, Step, Stored, chunks_extent, is_zero,
     table::TABLE_CHUNK,
     table_store::{Edit, TableStore},
 };
@@ -80,18 +80,21 @@ impl ChunkInheritance {
         data: Option<&Payload>,
         store: &mut TableStore,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         // A chunk of zeroes might be transferred as a hole, and so would not count as stored.
         let Some(data) = data.filter(|data| !is_zero(data)) else {
             return self.start_clear(extent.chunks(), store, context);
         };
         if !store.is_stored() {
             store.save_header();
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         let chunk = extent.chunks().start;
         self.start_write(chunk, store);
-        Verdict::Substitute(Step::Overwrite { chunk }, Action::Write { extent, data: data.clone() })
+        GateDecision::Substitute(
+            Step::Overwrite { chunk },
+            Action::Write { extent, data: data.clone() },
+        )
     }
 
     /// Starts to copy up an inherited chunk. `data` is all of it, or any zeroes if it is a hole.
@@ -134,16 +137,16 @@ impl ChunkInheritance {
         chunks: Range<u32>,
         store: &mut TableStore,
         context: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> GateDecision {
         if self.has_clear() {
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         self.wants_round = store.has_round();
         if self.wants_round {
-            return Verdict::Wait;
+            return GateDecision::Wait;
         }
         self.clearing = chunks.clone();
-        Verdict::Substitute(Step::Clear, store.start_clear(chunks, context))
+        GateDecision::Substitute(Step::Clear, store.start_clear(chunks, context))
     }
 
     /// Must follow the replica's acceptance of [`Step::Clear`].

@@ -114,7 +114,7 @@ impl Slot {
         self.pinned().union(self.live)
     }
 
-    /// The slot's entry in [`State::reusable`].
+    /// The slot's entry in [`SharedSlots::reusable`].
     fn reusable(&self, place: Place) -> Option<(u16, usize, u32)> {
         let used = self.used().len();
         let is_reusable = self.role == Role::Shared && CHUNK_BLOCKS - used >= REUSED_BLOCKS_MIN;
@@ -123,7 +123,7 @@ impl Slot {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SharedSlots {
     slots: BTreeMap<Place, Slot>,
     /// Device, used blocks and number of each shared slot with room.
     reusable: BTreeSet<(u16, usize, u32)>,
@@ -135,7 +135,7 @@ struct State {
     last_id: u64,
 }
 
-impl State {
+impl SharedSlots {
     fn insert(&mut self, place: Place, slot: Slot) {
         self.pinned += usize::from(!slot.pins.is_empty());
         self.reusable.extend(slot.reusable(place));
@@ -195,10 +195,10 @@ impl State {
 /// A shard's extent slots, which its thread and its destager share. The caller allocates the slots, and frees the ones
 /// that a method returns as unused.
 #[derive(Debug, Default)]
-pub(crate) struct ExtentSlots(Mutex<State>);
+pub(crate) struct ExtentSlots(Mutex<SharedSlots>);
 
 impl ExtentSlots {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SharedSlots> {
         self.0.lock().expect("lock is not poisoned")
     }
 

@@ -14,7 +14,7 @@ use tidewater_proto::rpc::SickDisk;
 use super::{
     Device, Execution, Store, Tier,
     deadline::{Operations, Timer},
-    device::State,
+    device::ServiceState,
 };
 
 /// The time within which some read, or some write or sync, must complete.
@@ -228,7 +228,7 @@ impl DeviceWatch {
         elapsed: Duration,
         limit: Duration,
     ) -> Option<SickDisk> {
-        if device.service.state() != State::Paused {
+        if device.service.state() != ServiceState::Paused {
             self.paused_for = Duration::ZERO;
             return None;
         }
@@ -251,16 +251,18 @@ impl DeviceWatch {
     fn resume_if_sound(&mut self, device: &Device, first_probation: Option<Duration>) {
         let state = device.service.state();
         let probation = match (state, first_probation) {
-            (State::InService, _) | (State::Failed, None) => return,
-            (State::Paused, _) => Duration::ZERO,
-            (State::Failed, Some(first)) if self.sound_for >= RELAPSE => first,
-            (State::Failed, Some(first)) => (2 * self.last_probation).min(PROBATION_MAX).max(first),
+            (ServiceState::InService, _) | (ServiceState::Failed, None) => return,
+            (ServiceState::Paused, _) => Duration::ZERO,
+            (ServiceState::Failed, Some(first)) if self.sound_for >= RELAPSE => first,
+            (ServiceState::Failed, Some(first)) => {
+                (2 * self.last_probation).min(PROBATION_MAX).max(first)
+            }
         };
         // The result of a running test would count for the next outage.
         if self.is_testing() || TEST_INTERVAL * device.service.passed_tests() <= probation {
             return;
         }
-        if state == State::Failed {
+        if state == ServiceState::Failed {
             self.last_probation = probation;
             self.sound_for = Duration::ZERO;
         }

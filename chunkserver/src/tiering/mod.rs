@@ -47,7 +47,7 @@ pub use clustering::fit;
 #[cfg(test)]
 pub(crate) use pieces::PIECE_SLOTS_DEFAULT;
 pub(crate) use pieces::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run, Source};
-pub use policy::{Access, Move, Policy, Room};
+pub use policy::{Access, Move, Room, ShardTiering};
 pub(crate) use prediction::Benefit;
 pub use table::{ChunkId, Location, Placement, SegmentKey};
 pub use volume::{Census, Rule};

@@ -60,7 +60,7 @@ impl Placement for Chunks {
 
 /// A server on which moves finish at once. Each volume has one segment.
 struct Model {
-    policy: Policy,
+    policy: ShardTiering,
     chunks: Chunks,
     capacities: [u64; TIERS],
     used: [u64; TIERS],
@@ -75,7 +75,7 @@ fn id(volume: u64, chunk: u64) -> ChunkId {
 impl Model {
     /// Volumes 1 and 2 start with `chunks` each on the slowest tier.
     fn new(capacities: [u64; TIERS], chunks: u64) -> Self {
-        let policy = Policy::new(STEP);
+        let policy = ShardTiering::new(STEP);
         let now = Duration::ZERO;
         let mut model =
             Self { policy, chunks: Chunks::default(), capacities, used: [0; TIERS], now, moves: 0 };

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_client::{Cluster, rpc, tls};
-use tidewater_mount::{Driver, Mount, State};
+use tidewater_mount::{Driver, Mount, ServerState};
 use tidewater_proto::feature_level;
 
 use super::{
@@ -53,7 +53,7 @@ struct DeviceView {
     directory: Option<PathBuf>,
     driver: Driver,
     read_only: bool,
-    state: State,
+    state: ServerState,
     /// Why the device is lost or stalled.
     reason: Option<String>,
     server_pid: Option<u32>,
@@ -159,7 +159,7 @@ async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
         let why = "an earlier release serves it with --foreground, and its service would end";
         return Err(Failure::new(Code::Conflict, why).hint("restart that service instead"));
     }
-    if matches!(mount.state, State::Serving | State::Stalled) && !mount.is_backup() {
+    if matches!(mount.state, ServerState::Serving | ServerState::Stalled) && !mount.is_backup() {
         // Each mount may belong to another cluster.
         let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
         tls::install(mount.tls_directory().map(load).transpose()?);

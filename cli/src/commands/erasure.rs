@@ -8,7 +8,7 @@ use std::{
 use serde::Serialize;
 use tidewater_client::{MetaCode, MetaError};
 use tidewater_proto::{
-    erasure::{Policy, Scheme},
+    erasure::{CodingPolicy, Scheme},
     rpc,
 };
 
@@ -110,8 +110,8 @@ pub(super) async fn views(context: &Context, name: &str) -> Result<Vec<CodingVie
     Ok(all.filter(|s| s.policy.is_some() || s.bases > 0).map(CodingView::from).collect())
 }
 
-fn policy_of(status: &rpc::CodingStatus) -> Option<Policy> {
-    Policy::try_from(status.policy?).ok()
+fn policy_of(status: &rpc::CodingStatus) -> Option<CodingPolicy> {
+    CodingPolicy::try_from(status.policy?).ok()
 }
 
 impl PolicyArgs {
@@ -120,7 +120,7 @@ impl PolicyArgs {
     }
 
     /// Applies the flags to the current policy. A flag that is absent keeps its setting.
-    fn merged(&self, current: Option<Policy>) -> Result<Option<Policy>, Failure> {
+    fn merged(&self, current: Option<CodingPolicy>) -> Result<Option<CodingPolicy>, Failure> {
         let scheme = self.erasure.map_or(current.map(|policy| policy.scheme), |given| given.0);
         let cold_after = self.cold_after.and_then(|given| given.0);
         if let Some(span) = cold_after.filter(|span| span.0 < COLD_AFTER_MIN) {
@@ -138,7 +138,7 @@ impl PolicyArgs {
             Some(_) => cold_after.map(|span| span.0.as_millis().try_into().unwrap_or(u64::MAX)),
             None => current.and_then(|policy| policy.cold_after_ms),
         };
-        Ok(scheme.map(|scheme| Policy { scheme, cold_after_ms }))
+        Ok(scheme.map(|scheme| CodingPolicy { scheme, cold_after_ms }))
     }
 }
 
@@ -146,7 +146,7 @@ impl PolicyArgs {
 #[derive(Clone, Copy, Debug)]
 struct Redundancy {
     replicas: u32,
-    policy: Option<Policy>,
+    policy: Option<CodingPolicy>,
 }
 
 impl Redundancy {
@@ -162,7 +162,7 @@ impl Redundancy {
 
     /// Refuses a change that creates or widens a shortfall.
     fn check_change(self, wanted: Self, name: &str) -> Result<(), Failure> {
-        let Some(Policy { scheme, .. }) =
+        let Some(CodingPolicy { scheme, .. }) =
             wanted.policy.filter(|_| wanted.shortfall() > self.shortfall())
         else {
             return Ok(());
@@ -249,7 +249,7 @@ pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Fa
         let flags = PolicyArgs { erasure: Some(OrOff(Some(scheme))), cold_after: None };
         set_redundancy(context, &args.name, None, &flags).await?;
     } else {
-        let default = Policy { scheme: DEFAULT_SCHEME, cold_after_ms: None };
+        let default = CodingPolicy { scheme: DEFAULT_SCHEME, cold_after_ms: None };
         let wanted = Redundancy { policy: current.policy.or(Some(default)), ..current };
         current.check_change(wanted, &args.name)?;
     }
@@ -459,8 +459,8 @@ mod tests {
     fn merged(
         erasure: &str,
         cold_after: &str,
-        current: Option<Policy>,
-    ) -> Result<Option<Policy>, Code> {
+        current: Option<CodingPolicy>,
+    ) -> Result<Option<CodingPolicy>, Code> {
         let erasure = (!erasure.is_empty()).then(|| erasure.parse().expect("a scheme"));
         let cold_after = (!cold_after.is_empty()).then(|| cold_after.parse().expect("a duration"));
         PolicyArgs { erasure, cold_after }.merged(current).map_err(|failure| failure.code)
@@ -469,7 +469,7 @@ mod tests {
     #[test]
     fn only_a_growing_shortfall_of_replicas_is_refused() {
         let of = |(replicas, parity)| {
-            let policy = Policy { scheme: Scheme { data: 4, parity }, cold_after_ms: None };
+            let policy = CodingPolicy { scheme: Scheme { data: 4, parity }, cold_after_ms: None };
             Redundancy { replicas, policy: (parity > 0).then_some(policy) }
         };
         for (from, to, is_allowed) in [
@@ -488,8 +488,10 @@ mod tests {
 
     #[test]
     fn an_absent_erasure_flag_keeps_its_setting() {
-        let policy =
-            |data, cold_after_ms| Policy { scheme: Scheme { data, parity: 2 }, cold_after_ms };
+        let policy = |data, cold_after_ms| CodingPolicy {
+            scheme: Scheme { data, parity: 2 },
+            cold_after_ms,
+        };
         let current = Some(policy(4, Some(5_000)));
         assert_eq!(merged("4+2", "", None), Ok(Some(policy(4, None))));
         assert_eq!(merged("2+2", "", current), Ok(Some(policy(2, Some(5_000)))));

@@ -15,7 +15,8 @@ use serde::Serialize;
 use tidewater_base::config::Count;
 use tidewater_client::{keys::Secret, rpc, tls};
 use tidewater_mount::{
-    Driver, Error, FileSystem, Frozen, Holder, Mount, Options, Partitions, Request, Server, State,
+    Driver, Error, FileSystem, Frozen, Holder, Mount, Options, Partitions, Request, Server,
+    ServerState,
 };
 
 pub(super) use self::{
@@ -382,7 +383,7 @@ pub(super) async fn freeze(context: &Context, volumes: &[String]) -> Result<Vec<
         let request = rpc::GetVolumeRequest { name: name.clone() };
         let id = context.cluster.get_volume(request).await?.id;
         let is_writer = |mount: &&Mount| {
-            let is_live = !mount.read_only && mount.state != State::Lost;
+            let is_live = !mount.read_only && mount.state != ServerState::Lost;
             mount.volume_id() == (&cluster, id) && mount.directory.is_some() && is_live
         };
         let mount = mounts.iter().find(is_writer).ok_or_else(|| {

@@ -69,9 +69,9 @@ impl Base {
 
 /// The positions of the chunks to read, by index number.
 #[derive(Debug, Default)]
-pub(crate) struct Plan(pub(crate) BTreeMap<u64, BTreeSet<u16>>);
+pub(crate) struct ChunksToRead(pub(crate) BTreeMap<u64, BTreeSet<u16>>);
 
-impl Plan {
+impl ChunksToRead {
     pub(crate) fn add(&mut self, range: Range<u64>) {
         for offset in
             (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(|c| c * CHUNK_BYTES)
@@ -230,7 +230,7 @@ pub async fn create_stored(
     };
     let suspects = suspects::list(repository).await?;
     let base = base.avoiding(repository, &suspects, watch).await?;
-    let Plan(plan) = Plan::of(device, &base, watch).await?;
+    let ChunksToRead(plan) = ChunksToRead::of(device, &base, watch).await?;
     let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
     let distrusts = matches!(base, Base::Nothing);
     let uploader = &Uploader {

@@ -47,7 +47,7 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
-pub enum State {
+pub enum ServerState {
     /// A server holds the volume.
     Serving,
     /// I/O waits while a new server resumes the attachment.
@@ -75,7 +75,7 @@ pub struct Mount {
     /// Whether the device rejects writes.
     pub read_only: bool,
     /// Whether I/O is being served.
-    pub state: State,
+    pub state: ServerState,
     /// Why the mount is [lost](State::Lost).
     pub reason: Option<String>,
     /// Why the mount is [stalled](State::Stalled).
@@ -128,11 +128,11 @@ impl Mount {
         let reason = reason.or_else(|| is_aborted.then(|| "its server had died".to_owned()));
         let stall = entry.text(file::STALLED);
         let state = match server {
-            _ if reason.is_some() => State::Lost,
-            _ if is_dead => State::Stopped,
-            Some(server) if server.is_ready && stall.is_some() => State::Stalled,
-            Some(server) if server.is_ready => State::Serving,
-            _ => State::Resuming,
+            _ if reason.is_some() => ServerState::Lost,
+            _ if is_dead => ServerState::Stopped,
+            Some(server) if server.is_ready && stall.is_some() => ServerState::Stalled,
+            Some(server) if server.is_ready => ServerState::Serving,
+            _ => ServerState::Resuming,
         };
         let [server_pid, keeper_pid] =
             [server, keeper].map(|process| Some(Pid::as_raw(Some(process?.pid?)).cast_unsigned()));
@@ -144,7 +144,7 @@ impl Mount {
             read_only: usage.read_only,
             state,
             reason,
-            stall: stall.filter(|_| state == State::Stalled),
+            stall: stall.filter(|_| state == ServerState::Stalled),
             server_pid,
             keeper_pid,
             entry: entry.clone(),
@@ -190,7 +190,11 @@ impl Mount {
         let now = Self::new(&self.entry, &self.record);
         match (&now.reason, now.state) {
             (Some(reason), _) => Err(Error::Lost(reason.clone())),
-            (None, State::Serving | State::Stalled) if now.server_pid != self.server_pid => Ok(now),
+            (None, ServerState::Serving | ServerState::Stalled)
+                if now.server_pid != self.server_pid =>
+            {
+                Ok(now)
+            }
             (None, _) => Err(Error::NotResumed(now.volume)),
         }
     }

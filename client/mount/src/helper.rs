@@ -92,7 +92,7 @@ pub(crate) enum Task {
         name: String,
     },
     /// The first process of a supervised program's namespaces.
-    Init(init::Plan),
+    Init(init::InitPlan),
 }
 
 impl Task {

@@ -53,7 +53,7 @@ mod udev;
 
 pub use backup::serve_backup;
 pub use bind::{Capacity, Count, is_mount_point, unbind};
-pub use control::{Mount, State, list, mounted_at, unmount};
+pub use control::{Mount, ServerState, list, mounted_at, unmount};
 pub use error::Error;
 pub use file_system::FileSystem;
 pub use freeze::Frozen;

@@ -5,7 +5,7 @@ use std::{path::Path, process::Command, time::Duration};
 use tidewater_client::{Cluster, MetaCode, MetaError, OpenError, rpc};
 
 use crate::{
-    control::{Mount, State, list, wait_until},
+    control::{Mount, ServerState, list, wait_until},
     error::{Error, Result},
     idle, link,
     registry::file,
@@ -31,13 +31,13 @@ pub async fn reuse(
     if mount.volume != request.volume {
         return Err(Error::LinkTaken(path.to_path_buf()));
     }
-    if mount.state == State::Stopped {
+    if mount.state == ServerState::Stopped {
         // If this loses the device, it is replaced below.
         drop(mount.restart(helper, timeout));
         mount = Mount::new(&mount.entry, &mount.record);
     }
     let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
-    if mount.state != State::Lost && is_current(cluster, &mount).await.map_err(failed)? {
+    if mount.state != ServerState::Lost && is_current(cluster, &mount).await.map_err(failed)? {
         // A snapshot is read-only whatever the request says.
         let is_snapshot = mount.read_only && request.volume.contains('@');
         if mount.read_only != request.read_only && !is_snapshot {
@@ -74,7 +74,7 @@ async fn is_current(cluster: &Cluster, mount: &Mount) -> Result<bool, MetaError>
     let Some(volume) = find_volume(cluster, &mount.volume).await? else { return Ok(false) };
     let is_attached = volume.attachments.iter().any(|held| Some(held.session) == before);
     // A new server continues the attachment under a new session.
-    let is_resuming = Mount::new(&mount.entry, &mount.record).state == State::Resuming;
+    let is_resuming = Mount::new(&mount.entry, &mount.record).state == ServerState::Resuming;
     let has_restarted = is_resuming || session() != before;
     Ok(volume.id == mount.record.volume_id && (is_attached || has_restarted))
 }

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use tidewater_proto::geometry::CHUNK_BYTES;
 
 use crate::{
-    control::{Mount, State},
+    control::{Mount, ServerState},
     error::{Context as _, Result},
     helper::Task,
     registry::file,
@@ -27,7 +27,7 @@ impl Mount {
         let is_exempt = usage.kind.is_none() || self.read_only || options.any(|o| o == "nodiscard");
         let last = self.entry.path(file::TRIMMED).metadata().and_then(|found| found.modified());
         let is_recent = last.is_ok_and(|last| last.elapsed().is_ok_and(|age| age < interval));
-        if is_exempt || is_recent || self.state != State::Serving {
+        if is_exempt || is_recent || self.state != ServerState::Serving {
             return Ok(());
         }
         let target = self.record.target.clone();

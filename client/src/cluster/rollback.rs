@@ -35,7 +35,7 @@ type Blocks = BTreeMap<u64, BlockSet>;
 
 /// The blocks to restore, and the space that doing so takes.
 #[derive(Default)]
-struct Plan {
+struct RollbackPlan {
     blocks: Blocks,
     growth: Vec<rpc::SegmentGrowth>,
 }
@@ -255,7 +255,7 @@ impl Cluster {
         progress: &mut impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let session = session_of(volume).await?;
-        let Plan { blocks, growth } = self.plan(volume, target, start).await?;
+        let RollbackPlan { blocks, growth } = self.plan(volume, target, start).await?;
         let total_bytes = blocks.values().map(|set| u64::from(set.len()) * BLOCK_BYTES).sum();
         let source = (source, volume.info().size_bytes);
         let is_recorded =
@@ -308,7 +308,7 @@ impl Cluster {
         volume: &Volume,
         target: &rpc::Snapshot,
         start: Start,
-    ) -> Result<Plan, SnapshotError> {
+    ) -> Result<RollbackPlan, SnapshotError> {
         let newest = if start == Start::WithUndo {
             None
         } else {
@@ -333,7 +333,7 @@ impl Cluster {
         };
         let segments = self.placed_segments(volume).await?;
         let mut planned = stream::iter(segments).map(of_segment).buffered(PARALLEL);
-        let mut plan = Plan::default();
+        let mut plan = RollbackPlan::default();
         while let Some((blocks, growth)) = planned.try_next().await? {
             plan.blocks.extend(blocks);
             plan.growth.extend(Some(growth).filter(|growth| growth.chunks > 0));

@@ -27,7 +27,7 @@ pub(crate) enum AttemptResult {
 }
 
 #[derive(Default)]
-enum State {
+enum AttemptState {
     #[default]
     Free,
     Waiting(Option<Waker>),
@@ -42,7 +42,7 @@ struct Slot {
     sent_tick: u64,
     /// The start of the present timeout.
     started_tick: u64,
-    state: State,
+    state: AttemptState,
 }
 
 /// The table of a session's outstanding attempts.
@@ -72,7 +72,7 @@ impl Attempts {
     /// Registers an attempt for `segment` on connection `link`.
     pub(crate) fn start(self: &Rc<Self>, link: LinkId, segment: u32) -> Attempt {
         let mut slots = self.slots.borrow_mut();
-        let state = State::Waiting(None);
+        let state = AttemptState::Waiting(None);
         let started_tick = self.tick.get();
         self.busy_tick.set(started_tick);
         if self.is_paused.replace(false) {
@@ -118,14 +118,15 @@ impl Attempts {
 
     /// Returns whether any attempt on `link` awaits a reply.
     pub(crate) fn wait_for(&self, link: LinkId) -> bool {
-        let waits = |slot: &Slot| slot.link == link && matches!(slot.state, State::Waiting(_));
+        let waits =
+            |slot: &Slot| slot.link == link && matches!(slot.state, AttemptState::Waiting(_));
         self.slots.borrow().iter().any(waits)
     }
 
     /// Times out a segment's attempts after its primary changed, since the old primary may never reply.
     pub(crate) fn moved(&self, segment: u32) {
         for slot in self.slots.borrow_mut().iter_mut().filter(|s| s.segment == segment) {
-            if let State::Waiting(_) = slot.state {
+            if let AttemptState::Waiting(_) = slot.state {
                 slot.end(AttemptResult::TimedOut);
             }
         }
@@ -141,7 +142,7 @@ impl Attempts {
         }
         let mut late = BTreeSet::new();
         for slot in self.slots.borrow_mut().iter_mut() {
-            let waits = matches!(slot.state, State::Waiting(_));
+            let waits = matches!(slot.state, AttemptState::Waiting(_));
             if waits && slot.started_tick + limit_ticks < now {
                 slot.end(AttemptResult::TimedOut);
                 late.insert(slot.link);
@@ -176,15 +177,15 @@ impl Attempts {
 impl Slot {
     fn end(&mut self, end: AttemptResult) {
         match &mut self.state {
-            State::Waiting(waker) => {
+            AttemptState::Waiting(waker) => {
                 if let Some(waker) = waker.take() {
                     waker.wake();
                 }
             }
-            State::Over(AttemptResult::TimedOut) => {}
-            State::Free | State::Over(_) => return,
+            AttemptState::Over(AttemptResult::TimedOut) => {}
+            AttemptState::Free | AttemptState::Over(_) => return,
         }
-        self.state = State::Over(end);
+        self.state = AttemptState::Over(end);
     }
 }
 
@@ -208,28 +209,30 @@ impl Future for Attempt {
         let mut slots = self.attempts.slots.borrow_mut();
         let slot = &mut slots[self.index as usize];
         let state = &mut slot.state;
-        if let State::Waiting(waker) = state {
+        if let AttemptState::Waiting(waker) = state {
             match waker {
                 Some(waker) => waker.clone_from(cx.waker()),
                 None => *waker = Some(cx.waker().clone()),
             }
             return Poll::Pending;
         }
-        match std::mem::replace(state, State::Free) {
-            State::Over(AttemptResult::TimedOut) => {
-                slot.state = State::Waiting(None);
+        match std::mem::replace(state, AttemptState::Free) {
+            AttemptState::Over(AttemptResult::TimedOut) => {
+                slot.state = AttemptState::Waiting(None);
                 slot.started_tick = self.attempts.tick.get();
                 Poll::Ready(AttemptResult::TimedOut)
             }
-            State::Over(end) => Poll::Ready(end),
-            State::Free | State::Waiting(_) => unreachable!("attempt polled after completion"),
+            AttemptState::Over(end) => Poll::Ready(end),
+            AttemptState::Free | AttemptState::Waiting(_) => {
+                unreachable!("attempt polled after completion")
+            }
         }
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.attempts.slots.borrow_mut()[self.index as usize].state = State::Free;
+        self.attempts.slots.borrow_mut()[self.index as usize].state = AttemptState::Free;
         self.attempts.free.borrow_mut().push(self.index);
     }
 }

@@ -54,7 +54,7 @@ pub(super) enum ConnectError {
 }
 
 /// State of a pooled connection with sending half `S`.
-enum State<S> {
+enum LinkState<S> {
     Down,
     Connecting,
     Up(Up<S>),
@@ -75,7 +75,7 @@ struct Up<S> {
 }
 
 struct Link<S> {
-    state: RefCell<State<S>>,
+    state: RefCell<LinkState<S>>,
     changed: Notify,
     /// Outlives the connections.
     congestion: Rc<RefCell<Congestion>>,
@@ -138,13 +138,13 @@ impl<D: Dial> Links<D> {
     ) -> Option<(LinkId, D::Sender)> {
         let link = Rc::clone(self.table.borrow_mut().entry(key).or_insert_with(|| {
             let (changed, congestion) = Default::default();
-            Rc::new(Link { state: RefCell::new(State::Down), changed, congestion })
+            Rc::new(Link { state: RefCell::new(LinkState::Down), changed, congestion })
         }));
         if let Some(up) = link.up() {
             return Some(up);
         }
         let changed = link.changed.notified();
-        if matches!(*link.state.borrow(), State::Down) {
+        if matches!(*link.state.borrow(), LinkState::Down) {
             self.start(&link, key, address);
         }
         changed.await;
@@ -152,7 +152,7 @@ impl<D: Dial> Links<D> {
     }
 
     fn start(self: &Rc<Self>, link: &Rc<Link<D::Sender>>, key: ShardKey, address: SocketAddr) {
-        *link.state.borrow_mut() = State::Connecting;
+        *link.state.borrow_mut() = LinkState::Connecting;
         let links = Rc::clone(self);
         let link = Rc::clone(link);
         spawn_local(async move {
@@ -161,7 +161,7 @@ impl<D: Dial> Links<D> {
                 Ok((reader, sender, features)) => links.run(&link, key, reader, sender, features),
                 Err(error) => {
                     tracing::debug!(server = %key.0, shard = key.1, %address, %error, "connect failed");
-                    *link.state.borrow_mut() = State::Down;
+                    *link.state.borrow_mut() = LinkState::Down;
                 }
             }
             link.changed.notify_waiters();
@@ -250,7 +250,7 @@ impl<D: Dial> Links<D> {
         let (silent_since, last_idle_check) = Default::default();
         let locates = sender.is_local() && features & FEATURE_LOCATE != 0;
         let up = Up { id, sender, locates, receiving, received, silent_since, last_idle_check };
-        *link.state.borrow_mut() = State::Up(up);
+        *link.state.borrow_mut() = LinkState::Up(up);
     }
 
     async fn receive(
@@ -278,7 +278,7 @@ impl<D: Dial> Links<D> {
     /// Closes a connection and fails its outstanding attempts.
     pub(crate) fn close(&self, id: LinkId) {
         if let Some(link) = self.with_id(id)
-            && let State::Up(up) = link.state.replace(State::Down)
+            && let LinkState::Up(up) = link.state.replace(LinkState::Down)
         {
             up.sender.end();
             self.attempts.lose(id);
@@ -319,7 +319,7 @@ impl<D: Dial> Links<D> {
     }
 
     pub(super) fn are_all_down(&self) -> bool {
-        self.table.borrow().values().all(|link| matches!(*link.state.borrow(), State::Down))
+        self.table.borrow().values().all(|link| matches!(*link.state.borrow(), LinkState::Down))
     }
 
     pub(crate) fn close_all(&self) {
@@ -359,8 +359,8 @@ impl<S> Up<S> {
 impl<S: Clone> Link<S> {
     fn established(&self) -> Option<Ref<'_, Up<S>>> {
         let up = Ref::filter_map(self.state.borrow(), |state| match state {
-            State::Up(up) => Some(up),
-            State::Down | State::Connecting => None,
+            LinkState::Up(up) => Some(up),
+            LinkState::Down | LinkState::Connecting => None,
         });
         up.ok()
     }

@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     environment::Control,
     heartbeat::{self, Target},
-    ownership::{Call, Exit, Input, Ownership, Release, State},
+    ownership::{Call, Exit, Input, Ownership, OwnershipState, Release},
     shared_meta::{self, SharedMeta},
 };
 use crate::{changes, error::Kind, retry::Event};
@@ -43,7 +43,7 @@ pub(super) struct Lock {
     /// The cluster to which heartbeats go.
     pub(super) target: Option<Target>,
     ownership: Cell<Ownership>,
-    /// [`State::Ended`] for any thread, also after a clean close. The heartbeat thread sets it for an expiring session.
+    /// [`OwnershipState::Ended`] for any thread, also after a clean close. The heartbeat thread sets it for an expiring session.
     pub(super) fenced: Arc<AtomicBool>,
     /// [`Ownership::stage`] for any thread.
     pub(super) stage: watch::Sender<Stage>,
@@ -89,7 +89,7 @@ impl Lock {
         self.fenced.load(Ordering::Relaxed)
     }
 
-    pub(super) fn step(&self, input: Input<'_>) -> State {
+    pub(super) fn step(&self, input: Input<'_>) -> OwnershipState {
         self.update(|ownership| ownership.step(input))
     }
 
@@ -104,7 +104,7 @@ impl Lock {
             ownership.step(Input::Fenced);
         }
         let output = change(&mut ownership);
-        self.fenced.fetch_or(ownership.state == State::Ended, Ordering::Relaxed);
+        self.fenced.fetch_or(ownership.state == OwnershipState::Ended, Ordering::Relaxed);
         let before = self.ownership.replace(ownership);
         if before.stage != ownership.stage {
             self.stage.send_replace(ownership.stage);
@@ -124,7 +124,7 @@ impl Lock {
             |channel| async move { AttachmentsClient::new(channel).claim_lock(request).await };
         let _turn = self.claiming.lock().await;
         // The leader answers after a bounded wait, even if some primary has yet to fence the source.
-        while self.step(Input::Write) == State::Claiming {
+        while self.step(Input::Write) == OwnershipState::Claiming {
             let answer = async { self.meta()?.call_service(CALL, call).await }.await;
             if self.ownership().stage == Stage::Incoming
                 && answer.as_ref().is_err_and(|error| error.code == MetaCode::Conflict)
@@ -151,8 +151,10 @@ impl Lock {
             {
                 continue;
             }
-            if let state @ (State::Draining | State::Ended) = self.step(Input::OfferDrain) {
-                return state == State::Draining;
+            if let state @ (OwnershipState::Draining | OwnershipState::Ended) =
+                self.step(Input::OfferDrain)
+            {
+                return state == OwnershipState::Draining;
             }
             let answer = Box::pin(self.watch(self.ownership().stage)).await;
             // The map's watch signals each handover only once, so a failed call must be repeated from here.

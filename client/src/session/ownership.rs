@@ -3,13 +3,13 @@
 //! In a live migration, the *source* has the volume's exclusive lock, and the *destination* is the host that an operator
 //! has announced. The meta leader refuses any other second writer, unless that fences the first by a take-over.
 //!
-//! 1. The destination attaches beside the source, as [`State::Incoming`]. It reads, and the source still writes.
-//! 2. The destination's first change waits while the session calls `ClaimLock`: [`State::Claiming`].
+//! 1. The destination attaches beside the source, as [`OwnershipState::Incoming`]. It reads, and the source still writes.
+//! 2. The destination's first change waits while the session calls `ClaimLock`: [`OwnershipState::Claiming`].
 //! 3. The source's watch reports the claim. A gateway whose client is still running declines, which fails the write. Any
-//!    other source finishes its requests and flushes: [`State::Draining`].
+//!    other source finishes its requests and flushes: [`OwnershipState::Draining`].
 //! 4. The source ends and yields. If it takes over 2 s, the leader removes it and raises the fencing token instead.
 //! 5. Once no write of the source can take effect, the attachment is `ready` (INV-HANDOVER). The leader then tries to
-//!    snapshot the volume, and answers the claim. The destination is [`State::Holding`], and its write proceeds.
+//!    snapshot the volume, and answers the claim. The destination is [`OwnershipState::Holding`], and its write proceeds.
 //!
 //! docs/internals/handover.md has the diagram. meta/src/service/handover/tests.rs includes this file, and runs it against
 //! the leader's rules.
@@ -21,7 +21,7 @@ use tidewater_proto::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum OwnershipState {
     /// A destination that has not tried to write.
     Incoming,
     /// A destination whose writes need a successful claim.
@@ -42,7 +42,7 @@ pub(super) enum Input<'a> {
     WriteInDoubt,
     /// The leader has answered a call with the session's attachment. Answers may overtake each other.
     Answer(Call, &'a rpc::Attachment),
-    /// Starts [`State::Draining`] if a destination has claimed the lock, and otherwise does nothing.
+    /// Starts [`OwnershipState::Draining`] if a destination has claimed the lock, and otherwise does nothing.
     OfferDrain,
     /// The leader no longer has the attachment.
     Fenced,
@@ -81,7 +81,7 @@ pub(super) enum Release {
 /// `state` is what the session does locally, and `stage` is the leader's view. Only a source is `Stage::Claimed`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ownership {
-    pub(super) state: State,
+    pub(super) state: OwnershipState,
     /// The session's part in a handover, as the leader last reported it. It outlasts the attachment.
     pub(super) stage: Stage,
     /// Sent with every request. Primaries refuse a token that is older than the volume's (INV-FENCE).
@@ -93,17 +93,21 @@ pub(super) struct Ownership {
 impl Ownership {
     pub(super) fn new(own: &rpc::Attachment) -> Self {
         let stage = own.handover();
-        let state = if stage == Stage::Incoming { State::Incoming } else { State::Holding };
+        let state = if stage == Stage::Incoming {
+            OwnershipState::Incoming
+        } else {
+            OwnershipState::Holding
+        };
         Self { state, stage, token: Token(own.token), is_in_doubt: false }
     }
 
     /// Whether a write must wait. A destination has the source's token, so no primary would refuse the write.
     pub(super) fn needs_claim(self) -> bool {
-        matches!(self.state, State::Incoming | State::Claiming)
+        matches!(self.state, OwnershipState::Incoming | OwnershipState::Claiming)
     }
 
-    pub(super) fn step(&mut self, input: Input<'_>) -> State {
-        use State::{Claiming, Draining, Ended, Holding, Incoming};
+    pub(super) fn step(&mut self, input: Input<'_>) -> OwnershipState {
+        use OwnershipState::{Claiming, Draining, Ended, Holding, Incoming};
         match input {
             Input::WriteInDoubt => self.is_in_doubt = true,
             Input::Answer(call, own) => self.learn(call, own),
@@ -138,10 +142,10 @@ impl Ownership {
 
     pub(super) fn end(&mut self, exit: Exit) -> Release {
         let has_destination = matches!(self.stage, Stage::Outgoing | Stage::Claimed);
-        match (std::mem::replace(&mut self.state, State::Ended), exit) {
+        match (std::mem::replace(&mut self.state, OwnershipState::Ended), exit) {
             // This also completes a detach that was interrupted after the session had ended.
             (_, Exit::Abandon { is_writer }) => Release::Detach { force: is_writer },
-            (State::Ended, _) | (_, Exit::Leave) => Release::Nothing,
+            (OwnershipState::Ended, _) | (_, Exit::Leave) => Release::Nothing,
             (_, Exit::Flushed) if has_destination => {
                 Release::HandOver { needs_fence: self.is_in_doubt }
             }

@@ -32,7 +32,7 @@ pub(super) struct Signs {
 
 /// The treatment of a write that would change the volume while the source is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum WriteTreatment {
     Claim,
     /// The write is either outdated, or the guest's first after a complete copy.
     AwaitSource,
@@ -46,13 +46,13 @@ impl Signs {
         self.is_erasing |= offset == 0 && len >= CHUNK_BYTES.min(size_bytes);
     }
 
-    fn verdict(self, is_zeroing: bool, size_bytes: u64) -> Verdict {
+    fn verdict(self, is_zeroing: bool, size_bytes: u64) -> WriteTreatment {
         if is_zeroing && self.is_erasing {
-            Verdict::Refuse
+            WriteTreatment::Refuse
         } else if self.unchanged_bytes >= COPIED_BYTES.min(size_bytes / 2) {
-            Verdict::AwaitSource
+            WriteTreatment::AwaitSource
         } else {
-            Verdict::Claim
+            WriteTreatment::Claim
         }
     }
 }
@@ -90,10 +90,11 @@ impl<D: Dial> LocalVolume<D> {
         let lock = &self.session.lock;
         let signs = self.session.copy_signs.as_ref().map(|signs| *signs.borrow());
         let verdict = signs.unwrap_or_default().verdict(is_zeroing, self.info().size_bytes);
-        if verdict != Verdict::Claim && self.has_source() {
+        if verdict != WriteTreatment::Claim && self.has_source() {
             // The next write then claims the lock even if the source has left, so that the leader takes its snapshot.
             lock.step(Input::Write);
-            let wait = if verdict == Verdict::Refuse { Duration::ZERO } else { SOURCE_EXIT_TIME };
+            let wait =
+                if verdict == WriteTreatment::Refuse { Duration::ZERO } else { SOURCE_EXIT_TIME };
             let mut stage = lock.stage.subscribe();
             let has_left = stage.wait_for(|&stage| stage != HandoverStage::Incoming);
             if timeout(wait, has_left).await.is_err() && !lock.is_fenced() {
@@ -143,25 +144,25 @@ mod tests {
     #[test]
     fn only_a_zeroing_from_the_start_counts_as_erasing() {
         for (offset, len, size_bytes, expected) in [
-            (0, MIB, 1024 * MIB, Verdict::Refuse),
-            (0, 4096, 4096, Verdict::Refuse),
-            (0, 4096, 1024 * MIB, Verdict::Claim),
-            (MIB, 32 * MIB, 1024 * MIB, Verdict::Claim),
+            (0, MIB, 1024 * MIB, WriteTreatment::Refuse),
+            (0, 4096, 4096, WriteTreatment::Refuse),
+            (0, 4096, 1024 * MIB, WriteTreatment::Claim),
+            (MIB, 32 * MIB, 1024 * MIB, WriteTreatment::Claim),
         ] {
             let mut signs = Signs::default();
             signs.note_zeroing(offset, len, size_bytes);
             assert_eq!(signs.verdict(true, size_bytes), expected, "{offset}+{len}");
-            assert_eq!(signs.verdict(false, size_bytes), Verdict::Claim, "{offset}+{len}");
+            assert_eq!(signs.verdict(false, size_bytes), WriteTreatment::Claim, "{offset}+{len}");
         }
     }
 
     #[test]
     fn much_unchanged_data_makes_a_change_wait_for_the_source() {
         for (unchanged_bytes, size_bytes, expected) in [
-            (15 * MIB, 1024 * MIB, Verdict::Claim),
-            (16 * MIB, 1024 * MIB, Verdict::AwaitSource),
-            (MIB, 4 * MIB, Verdict::Claim),
-            (2 * MIB, 4 * MIB, Verdict::AwaitSource),
+            (15 * MIB, 1024 * MIB, WriteTreatment::Claim),
+            (16 * MIB, 1024 * MIB, WriteTreatment::AwaitSource),
+            (MIB, 4 * MIB, WriteTreatment::Claim),
+            (2 * MIB, 4 * MIB, WriteTreatment::AwaitSource),
         ] {
             let signs = Signs { unchanged_bytes, is_erasing: false };
             assert_eq!(signs.verdict(false, size_bytes), expected, "{unchanged_bytes}");

@@ -193,7 +193,7 @@ impl fmt::Display for Tally {
 
 /// The parameters that fully determine a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RunPlan {
     /// Seed for every random choice.
     pub seed: u64,
     /// Simulated duration.
@@ -207,7 +207,7 @@ pub struct Plan {
 /// # Errors
 ///
 /// [`Failure`].
-pub fn run(plan: &Plan) -> Result<Tally, Failure> {
+pub fn run(plan: &RunPlan) -> Result<Tally, Failure> {
     let mut world = World::new(plan.seed, plan.mutant, false);
     run_world(&mut world, plan.simulated)
 }
@@ -231,7 +231,7 @@ pub fn run_world(world: &mut World, simulated: Duration) -> Result<Tally, Failur
     }
 }
 
-impl Plan {
+impl RunPlan {
     /// The command line that replays this run.
     pub fn command(&self) -> String {
         let minutes = self.simulated.as_secs_f64() / 60.0;

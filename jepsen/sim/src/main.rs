@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::Parser;
-use tidewater_sim::{Mutant, Plan, Stalls, World, run_world, saturate_links};
+use tidewater_sim::{Mutant, RunPlan, Stalls, World, run_world, saturate_links};
 
 /// Simulates a Tidewater cluster under faults; one seed decides everything.
 #[derive(Debug, Parser)]
@@ -102,7 +102,7 @@ fn run_saturated(seed: u64) -> Sum {
 }
 
 /// Runs one seed and prints its result.
-fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<Sum> {
+fn run_seed(plan: &RunPlan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<Sum> {
     let snapshots = args.snapshots;
     let trace = args.trace.as_deref();
     let build = match (args.erasure, args.lasting) {
@@ -213,7 +213,7 @@ fn main() -> anyhow::Result<ExitCode> {
             if seed >= end {
                 return Ok(sum);
             }
-            let plan = Plan { seed, simulated, mutant: args.mutant };
+            let plan = RunPlan { seed, simulated, mutant: args.mutant };
             let one = if args.saturation {
                 run_saturated(seed)
             } else {

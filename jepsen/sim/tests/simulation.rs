@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidewater_chunkserver::budget::Work;
 use tidewater_sim::{
-    CodingCoverage, Coverage, Decisions, DirectCoverage, Mutant, Plan, Stalls, World, run,
+    CodingCoverage, Coverage, Decisions, DirectCoverage, Mutant, RunPlan, Stalls, World, run,
     run_world,
 };
 
@@ -13,7 +13,7 @@ fn minutes(minutes: u64) -> Duration {
 }
 
 fn must_pass(seed: u64, simulated: Duration) -> (Coverage, Decisions) {
-    let plan = Plan { seed, simulated, mutant: None };
+    let plan = RunPlan { seed, simulated, mutant: None };
     let mut world = World::new(seed, None, false);
     match run_world(&mut world, simulated) {
         Ok(tally) => {
@@ -80,7 +80,7 @@ fn chosen_seeds_pass_every_checker() {
 
 /// Adds the seed's stall to `stalls`, and returns its number of recoveries from one member.
 fn must_pass_with_lasting_faults(seed: u64, stalls: &mut Stalls) -> u64 {
-    let plan = Plan { seed, simulated: Duration::ZERO, mutant: None };
+    let plan = RunPlan { seed, simulated: Duration::ZERO, mutant: None };
     let mut world = World::with_lasting_faults(seed, None, false);
     let outcome = run_world(&mut world, plan.simulated);
     let faults = world.lasting_faults();
@@ -195,7 +195,7 @@ fn full_host_disks_lose_no_write() {
 #[test]
 fn snapshots_stay_consistent_under_faults() {
     for seed in 1..=2 {
-        let plan = Plan { seed, simulated: minutes(6), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(6), mutant: None };
         let mut world = World::new(seed, None, false);
         world.take_snapshots();
         let outcome = run_world(&mut world, plan.simulated);
@@ -209,7 +209,7 @@ fn snapshots_stay_consistent_under_faults() {
 #[test]
 fn snapshots_keep_overwritten_chunks_under_faults() {
     for (seed, codes) in [(1, false), (2, false), (3, true)] {
-        let plan = Plan { seed, simulated: minutes(3), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(3), mutant: None };
         let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
         let flags = if codes { "--overwrites --erasure" } else { "--overwrites" };
         world.overwrite_chunks();
@@ -225,7 +225,7 @@ fn snapshots_keep_overwritten_chunks_under_faults() {
 fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
     let mut verified = 0;
     for seed in 1..=4 {
-        let plan = Plan { seed, simulated: minutes(4), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(4), mutant: None };
         let mut world = World::new(seed, None, false);
         world.break_links();
         let outcome = run_world(&mut world, plan.simulated);
@@ -239,7 +239,7 @@ fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
 #[test]
 fn low_bandwidth_links_lose_no_data() {
     for seed in 1..=2 {
-        let plan = Plan { seed, simulated: minutes(3), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(3), mutant: None };
         let mut world = World::new(seed, None, false);
         world.narrow_links();
         let outcome = run_world(&mut world, plan.simulated);
@@ -290,7 +290,7 @@ fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
     let mut partial = 0;
     let mut snapshots = 0;
     for seed in 1..=36 {
-        let plan = Plan { seed, simulated: Duration::from_secs(15), mutant: None };
+        let plan = RunPlan { seed, simulated: Duration::from_secs(15), mutant: None };
         let codes = seed % 4 == 0;
         let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
         let mut flags = if codes { "--clone --erasure" } else { "--clone" }.to_owned();
@@ -316,7 +316,7 @@ fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
 fn must_pass_with_direct_reads(first: u64, wanted: u64) {
     let mut coverage = DirectCoverage::default();
     for seed in first..first + SEEDS {
-        let plan = Plan { seed, simulated: minutes(1), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(1), mutant: None };
         let mut world = World::with_direct_reads(seed, None, false);
         let mut flags = "--direct-reads".to_owned();
         if seed % 3 == 2 {
@@ -361,7 +361,7 @@ fn no_volume_starves_or_loses_its_share() {
 fn transient_disk_errors_lose_no_data() {
     let mut recovered = 0;
     for seed in 1..=4 {
-        let plan = Plan { seed, simulated: minutes(6), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(6), mutant: None };
         let mut world = World::new(seed, None, false);
         world.sicken_disks();
         let outcome = run_world(&mut world, plan.simulated);
@@ -388,7 +388,7 @@ fn must_pass_with_coding(
 ) -> CodingCoverage {
     let mut coverage = CodingCoverage::default();
     for seed in seeds {
-        let plan = Plan { seed, simulated: minutes(length), mutant: None };
+        let plan = RunPlan { seed, simulated: minutes(length), mutant: None };
         let mut world = World::with_coding(seed, None, false);
         if snapshots {
             world.take_snapshots();
@@ -458,7 +458,7 @@ const SEEDS: u64 = 48;
 /// bug.
 fn must_be_found(mutant: Mutant, first: u64, expected: &str) {
     for seed in (first..=SEEDS).chain(1..first) {
-        let plan = Plan { seed, simulated: minutes(16), mutant: Some(mutant) };
+        let plan = RunPlan { seed, simulated: minutes(16), mutant: Some(mutant) };
         let Err(failure) = run(&plan) else { continue };
         let what: String = failure.to_string().chars().take(600).collect();
         println!("seed {seed}, {mutant:?}: {what}");
@@ -473,7 +473,7 @@ fn must_be_found(mutant: Mutant, first: u64, expected: &str) {
 #[ignore = "a planted bug; `make mutants` runs it"]
 fn fragments_that_a_purge_leaves_behind_are_found() {
     let is_found = |seed| {
-        let plan = Plan { seed, simulated: minutes(1), mutant: Some(Mutant::UnpurgedFragments) };
+        let plan = RunPlan { seed, simulated: minutes(1), mutant: Some(Mutant::UnpurgedFragments) };
         run(&plan).is_err_and(|failure| failure.what.contains("remains at"))
     };
     assert!((1..=SEEDS).any(is_found));

@@ -6,17 +6,17 @@ use std::{
     fmt::Display,
 };
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{ContentOf, Event, Op, StateOf, noted};
 
 /// Checks the states of meta nodes, at each index of their log.
-pub fn agreed(events: &[Event]) -> Verdict {
+pub fn agreed(events: &[Event]) -> CheckVerdict {
     let states = noted(events, Op::State, StateOf::read);
     same(states, |of| (of.index, of.node.clone(), of.hash.clone()), Claim::StatesDiffer)
 }
 
 /// Checks that the members of each segment hold identical data after writes have stopped.
-pub fn alike(events: &[Event]) -> Verdict {
+pub fn alike(events: &[Event]) -> CheckVerdict {
     let contents = noted(events, Op::Content, ContentOf::read);
     same(contents, |of| (of.segment.clone(), of.server, of.sum), Claim::CopiesDiffer)
 }
@@ -27,7 +27,7 @@ fn same<N: Display, O: Ord, W: Ord, S: Ord>(
     notes: impl Iterator<Item = N>,
     parts: impl Fn(&N) -> (O, W, S),
     claim: Claim,
-) -> Verdict {
+) -> CheckVerdict {
     let mut all: BTreeMap<O, (BTreeSet<W>, BTreeMap<S, N>)> = BTreeMap::new();
     for note in notes {
         let (of, who, state) = parts(&note);
@@ -37,8 +37,8 @@ fn same<N: Display, O: Ord, W: Ord, S: Ord>(
     }
     all.retain(|_, (whose, _)| whose.len() > 1);
     if all.is_empty() {
-        return Verdict::Unknown(Undecided::Nothing);
+        return CheckVerdict::Unknown(Undecided::Nothing);
     }
     let found = all.values().map(|(_, found)| found).filter(|found| found.len() > 1);
-    Verdict::of(found.map(|found| Violation::noted(claim, found.values())).collect())
+    CheckVerdict::of(found.map(|found| Violation::noted(claim, found.values())).collect())
 }

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Action, Event, Kind, Op, Operation, Process, RegisterValue, Stage, Value};
 
 /// Checks every completed audit.
-pub fn committed(events: &[Event]) -> Verdict {
-    let mut state = State::default();
+pub fn committed(events: &[Event]) -> CheckVerdict {
+    let mut state = AuditedEntries::default();
     let mut found = Vec::new();
     let mut is_final = false;
     for event in events {
@@ -46,14 +46,14 @@ pub fn committed(events: &[Event]) -> Verdict {
         }
     }
     match (found.is_empty(), state.audits) {
-        (true, 0) => Verdict::Unknown(Undecided::NoFinalReads),
-        (true, _) if state.owed.is_empty() => Verdict::Unknown(Undecided::Nothing),
-        _ => Verdict::of(found),
+        (true, 0) => CheckVerdict::Unknown(Undecided::NoFinalReads),
+        (true, _) if state.owed.is_empty() => CheckVerdict::Unknown(Undecided::Nothing),
+        _ => CheckVerdict::of(found),
     }
 }
 
 #[derive(Default)]
-struct State {
+struct AuditedEntries {
     added: BTreeMap<RegisterValue, Operation>,
     /// Entries that every later audit must find.
     owed: BTreeSet<RegisterValue>,
@@ -61,7 +61,7 @@ struct State {
     audits: usize,
 }
 
-impl State {
+impl AuditedEntries {
     /// Checks one audit's result for lost or invented entries.
     fn audit(&mut self, entries: &BTreeSet<RegisterValue>) -> Option<Violation> {
         let witness = |entries: Vec<&RegisterValue>| {

@@ -4,20 +4,20 @@
 //! and names the lost writes.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Undecided, Verdict, Violation, indeterminate::writers};
+use super::{CheckVerdict, Claim, Undecided, Violation, indeterminate::writers};
 use crate::history::{Event, Malformed, Operation, UNWRITTEN, final_reads, registers};
 
 /// Checks the final read of every register to which a write was acknowledged.
-pub fn durable(events: &[Event]) -> Verdict {
+pub fn durable(events: &[Event]) -> CheckVerdict {
     match judge(events) {
         Ok(verdict) => verdict,
         Err(malformed) => malformed.into(),
     }
 }
 
-fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
+fn judge(events: &[Event]) -> Result<CheckVerdict, Malformed> {
     let Some(reads) = final_reads(events)? else {
-        return Ok(Verdict::Unknown(Undecided::NoFinalReads));
+        return Ok(CheckVerdict::Unknown(Undecided::NoFinalReads));
     };
     let mut found = Vec::new();
     let mut unread = None;
@@ -51,8 +51,8 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
         }
     }
     Ok(match unread {
-        Some(why) if found.is_empty() => Verdict::Unknown(why),
-        None if !judged => Verdict::Unknown(Undecided::NoFinalReads),
-        Some(_) | None => Verdict::of(found),
+        Some(why) if found.is_empty() => CheckVerdict::Unknown(why),
+        None if !judged => CheckVerdict::Unknown(Undecided::NoFinalReads),
+        Some(_) | None => CheckVerdict::of(found),
     })
 }

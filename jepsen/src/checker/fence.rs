@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Undecided, Verdict, Violation, linear};
+use super::{CheckVerdict, Claim, Undecided, Violation, linear};
 use crate::history::{Event, Kind, Malformed, Op, Operation, Process, Value, registers};
 
 /// An attachment.
@@ -28,22 +28,22 @@ impl Attach {
 }
 
 /// Checks the writes of every attachment that a newer one fenced.
-pub fn fence(events: &[Event]) -> Verdict {
+pub fn fence(events: &[Event]) -> CheckVerdict {
     match judge(events) {
         Ok(verdict) => verdict,
         Err(malformed) => malformed.into(),
     }
 }
 
-fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
+fn judge(events: &[Event]) -> Result<CheckVerdict, Malformed> {
     let attaches = attaches(events)?;
     let both = both_write(&attaches, &registers(events)?);
     if !both.is_empty() {
-        return Ok(Verdict::Invalid(both));
+        return Ok(CheckVerdict::Invalid(both));
     }
     let fences = fences(&attaches);
     if fences.is_empty() {
-        return Ok(Verdict::Unknown(Undecided::Nothing));
+        return Ok(CheckVerdict::Unknown(Undecided::Nothing));
     }
     let mut late = Vec::new();
     let mut clamped = BTreeMap::new();
@@ -69,7 +69,7 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
         clamped.insert(block, kept);
     }
     if !late.is_empty() {
-        return Ok(Verdict::Invalid(late));
+        return Ok(CheckVerdict::Invalid(late));
     }
     Ok(linear::judge(&clamped, Claim::WriteAfterFence))
 }

@@ -10,14 +10,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Undecided, Verdict, Violation, indeterminate::writers};
+use super::{CheckVerdict, Claim, Undecided, Violation, indeterminate::writers};
 use crate::history::{
     Action, Event, Kind, Malformed, Op, Operation, Process, RegisterValue, UNWRITTEN, final_reads,
     registers,
 };
 
 /// Checks every read, and that every flushed register has a final read.
-pub fn flushed(events: &[Event]) -> Verdict {
+pub fn flushed(events: &[Event]) -> CheckVerdict {
     match judge(events) {
         Ok(verdict) => verdict,
         Err(malformed) => malformed.into(),
@@ -39,7 +39,7 @@ impl Flush {
     }
 }
 
-fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
+fn judge(events: &[Event]) -> Result<CheckVerdict, Malformed> {
     let flushes = flushes(events);
     let last_reads = final_reads(events)?;
     let mut found = Vec::new();
@@ -72,13 +72,13 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
         }
     }
     Ok(if !found.is_empty() {
-        Verdict::Invalid(found)
+        CheckVerdict::Invalid(found)
     } else if !judged {
-        Verdict::Unknown(Undecided::Nothing)
+        CheckVerdict::Unknown(Undecided::Nothing)
     } else if last_reads.is_none() {
-        Verdict::Unknown(Undecided::NoFinalReads)
+        CheckVerdict::Unknown(Undecided::NoFinalReads)
     } else {
-        unread.map_or(Verdict::Valid, Verdict::Unknown)
+        unread.map_or(CheckVerdict::Valid, CheckVerdict::Unknown)
     })
 }
 

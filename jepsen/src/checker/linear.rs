@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Claim, Undecided, Verdict, Violation,
+    CheckVerdict, Claim, Undecided, Violation,
     indeterminate::settle,
     search::{Found, search},
     shrink::shrink,
@@ -16,7 +16,7 @@ use crate::history::{Action, Event, Malformed, Operation, registers};
 const REPORTED_MAX: usize = 8;
 
 /// Checks every register.
-pub fn linear(events: &[Event]) -> Verdict {
+pub fn linear(events: &[Event]) -> CheckVerdict {
     match registers(events) {
         Ok(registers) => judge(&registers, Claim::NotLinearizable),
         Err(malformed) => malformed.into(),
@@ -24,11 +24,11 @@ pub fn linear(events: &[Event]) -> Verdict {
 }
 
 /// Checks each register and reports non-linearizable ones as `claim`.
-pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> Verdict {
+pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> CheckVerdict {
     let looked =
         |operation: &Operation| operation.done && !matches!(operation.action, Action::Write(_));
     if !registers.values().flatten().any(looked) {
-        return Verdict::Unknown(Undecided::Nothing);
+        return CheckVerdict::Unknown(Undecided::Nothing);
     }
     let mut found = Vec::new();
     let mut undecided = None;
@@ -45,8 +45,8 @@ pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> 
     }
     // A violation takes precedence over an inconclusive register.
     match undecided {
-        Some(why) if found.is_empty() => Verdict::Unknown(why),
-        Some(_) | None => Verdict::of(found),
+        Some(why) if found.is_empty() => CheckVerdict::Unknown(why),
+        Some(_) | None => CheckVerdict::of(found),
     }
 }
 

@@ -4,21 +4,21 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Event, LogOf, Op, noted};
 
 /// Checks every segment with at least two observed logs.
-pub fn logged(events: &[Event]) -> Verdict {
+pub fn logged(events: &[Event]) -> CheckVerdict {
     let mut segments: BTreeMap<String, Vec<LogOf>> = BTreeMap::new();
     for log in noted(events, Op::Log, LogOf::read) {
         segments.entry(log.segment.clone()).or_default().push(log);
     }
     segments.retain(|_, logs| logs.len() > 1);
     if segments.is_empty() {
-        return Verdict::Unknown(Undecided::Nothing);
+        return CheckVerdict::Unknown(Undecided::Nothing);
     }
     let found = segments.values().filter(|logs| !agree(logs));
-    Verdict::of(found.map(|logs| Violation::noted(Claim::LogsDiffer, logs)).collect())
+    CheckVerdict::of(found.map(|logs| Violation::noted(Claim::LogsDiffer, logs)).collect())
 }
 
 /// Whether every log reaches the highest commit point, with one epoch per sequence and no decreasing epochs.

@@ -21,7 +21,7 @@
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
 //! An inconclusive check never counts as valid. A malformed history, an abandoned search or a run without
-//! final reads yields [`Verdict::Unknown`].
+//! final reads yields [`CheckVerdict::Unknown`].
 
 mod agreement;
 mod bounded;
@@ -68,7 +68,7 @@ use crate::history::{Event, Kind, Malformed, Op, Operation};
 
 /// The result of a checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckVerdict {
     /// The claim holds in this history.
     Valid,
     /// The claim is violated in these ways.
@@ -206,7 +206,7 @@ impl fmt::Display for Violation {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for CheckVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Valid => f.write_str("valid"),
@@ -219,13 +219,13 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl From<Malformed> for Verdict {
+impl From<Malformed> for CheckVerdict {
     fn from(malformed: Malformed) -> Self {
         Self::Unknown(malformed.into())
     }
 }
 
-impl Verdict {
+impl CheckVerdict {
     /// `Valid` where nothing was found.
     fn of(found: Vec<Violation>) -> Self {
         if found.is_empty() { Self::Valid } else { Self::Invalid(found) }
@@ -286,7 +286,7 @@ pub const CHECKERS: [&str; 14] = [
 ];
 
 /// Every checker's verdict, by name. `longest` is how long an operation may take.
-pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)> {
+pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, CheckVerdict)> {
     // With `flush` durability, unflushed writes need not be linearizable across a crash.
     let has = |op| events.iter().any(|event| event.op == op);
     let mut verdicts = if has(Op::Flush) {
@@ -299,10 +299,10 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
         vec![("linearizable", linear(events)), ("durable", durable(events))]
     };
     let merge = |first, second| match (first, second) {
-        (Verdict::Invalid(first), Verdict::Invalid(second)) => {
-            Verdict::Invalid([first, second].concat())
+        (CheckVerdict::Invalid(first), CheckVerdict::Invalid(second)) => {
+            CheckVerdict::Invalid([first, second].concat())
         }
-        (verdict, Verdict::Valid) | (_, verdict) => verdict,
+        (verdict, CheckVerdict::Valid) | (_, verdict) => verdict,
     };
     let further = [reported(events), resumed::resumed(events), steady::steady(events)];
     let liveness = further.into_iter().fold(progress(events, longest), merge);
@@ -321,7 +321,8 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
         ("alike", alike(events)),
         ("bounded", bounded(events)),
     ];
-    let is_known = |(_, verdict): &(_, Verdict)| *verdict != Verdict::Unknown(Undecided::Nothing);
+    let is_known =
+        |(_, verdict): &(_, CheckVerdict)| *verdict != CheckVerdict::Unknown(Undecided::Nothing);
     verdicts.extend(of_servers.into_iter().filter(is_known));
     // One attachment is always made for the final reads; a fence needs two.
     if events.iter().filter(|event| event.op == Op::Attach && event.kind == Kind::Ok).count() > 1 {

@@ -3,11 +3,11 @@
 //! The operators compare as they go, because the model also determines which operations are possible.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Event, Managed, Op, noted};
 
 /// Collects the operators' findings. The verdict is unknown if they did not finish their final checks.
-pub fn modelled(events: &[Event]) -> Verdict {
+pub fn modelled(events: &[Event]) -> CheckVerdict {
     let mut found = Vec::new();
     let mut is_finished = false;
     for note in noted(events, Op::Manage, Managed::read) {
@@ -18,9 +18,9 @@ pub fn modelled(events: &[Event]) -> Verdict {
         }
     }
     if found.is_empty() && !is_finished {
-        return Verdict::Unknown(Undecided::NoFinalReads);
+        return CheckVerdict::Unknown(Undecided::NoFinalReads);
     }
-    Verdict::of(found)
+    CheckVerdict::of(found)
 }
 
 #[cfg(test)]

@@ -5,18 +5,18 @@
 //! after it starts.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Action, Event, Malformed, Operation, UNWRITTEN, final_reads, registers};
 
 /// Checks every read. Every written register needs a final read, or a shrunken volume could hide a loss.
-pub fn owned(events: &[Event]) -> Verdict {
+pub fn owned(events: &[Event]) -> CheckVerdict {
     match judge(events) {
         Ok(verdict) => verdict,
         Err(malformed) => malformed.into(),
     }
 }
 
-fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
+fn judge(events: &[Event]) -> Result<CheckVerdict, Malformed> {
     let last_reads = final_reads(events)?;
     let mut found = Vec::new();
     let mut judged = false;
@@ -29,7 +29,7 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
                 let claim = Claim::NotLinearizable;
                 found.push(Violation::seen(claim, Some(block), witness));
             }
-            Err(None) => return Ok(Verdict::Unknown(Undecided::Shared { block })),
+            Err(None) => return Ok(CheckVerdict::Unknown(Undecided::Shared { block })),
         }
         let is_unread = last_reads.as_ref().is_some_and(|reads| !reads.contains_key(&block));
         if is_unread && operations.iter().any(|op| op.done && op.sets().is_some()) {
@@ -37,10 +37,10 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
         }
     }
     Ok(match (found.is_empty(), judged) {
-        (false, _) => Verdict::Invalid(found),
-        (true, false) => Verdict::Unknown(Undecided::Nothing),
-        (true, true) if last_reads.is_none() => Verdict::Unknown(Undecided::NoFinalReads),
-        (true, true) => unread.map_or(Verdict::Valid, Verdict::Unknown),
+        (false, _) => CheckVerdict::Invalid(found),
+        (true, false) => CheckVerdict::Unknown(Undecided::Nothing),
+        (true, true) if last_reads.is_none() => CheckVerdict::Unknown(Undecided::NoFinalReads),
+        (true, true) => unread.map_or(CheckVerdict::Valid, CheckVerdict::Unknown),
     })
 }
 

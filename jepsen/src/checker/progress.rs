@@ -3,14 +3,14 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Event, Kind, Op, Process, Stage, Value, registers};
 
 /// The start of the description of a fault that pauses a gateway.
 const GATEWAY_PAUSE: &str = "pause gateway";
 
 /// Checks the times of operations and the stages of the run.
-pub fn progress(events: &[Event], longest: Duration) -> Verdict {
+pub fn progress(events: &[Event], longest: Duration) -> CheckVerdict {
     if let Err(malformed) = registers(events) {
         return malformed.into();
     }
@@ -25,9 +25,9 @@ pub fn progress(events: &[Event], longest: Duration) -> Verdict {
         found.push(Violation::noted(Claim::NotHealed, copies));
     }
     if found.is_empty() && !has(Stage::Final) {
-        return Verdict::Unknown(Undecided::NoFinalReads);
+        return CheckVerdict::Unknown(Undecided::NoFinalReads);
     }
-    Verdict::of(found)
+    CheckVerdict::of(found)
 }
 
 /// The periods in which a gateway was paused. A paused gateway can neither complete a request nor time it out.

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use super::{Claim, Verdict, Violation};
+use super::{CheckVerdict, Claim, Violation};
 use crate::{
     history::{Event, Kind, Op, Process, Value},
     nemesis::bites,
@@ -35,11 +35,11 @@ fn sample(event: &Event) -> Option<Sample> {
 ///
 /// Only faults of chunkservers and of the links to them leave a client sure to run and to reach the leader. After any
 /// other fault, an operation's wait is counted anew.
-pub fn reported(events: &[Event]) -> Verdict {
+pub fn reported(events: &[Event]) -> CheckVerdict {
     let samples: Vec<_> = events.iter().filter_map(sample).collect();
     let long = long_operations(events);
     if samples.is_empty() || long.is_empty() {
-        return Verdict::Valid;
+        return CheckVerdict::Valid;
     }
     let mut excuses = bites(events);
     excuses.retain(|fault| fault.component() != "chunkserver" && fault.kind() != "migrate");
@@ -59,7 +59,7 @@ pub fn reported(events: &[Event]) -> Verdict {
         let note = format!("{:?} from {began} ms on, unreported from {from} to {to} ms", begin.op);
         Some(Violation { block: begin.block, ..Violation::noted(Claim::Unreported, [note]) })
     };
-    Verdict::of(long.into_iter().filter_map(check).collect())
+    CheckVerdict::of(long.into_iter().filter_map(check).collect())
 }
 
 /// The invocation and the end of each block operation that took 10 s. Other operations consist of many requests.

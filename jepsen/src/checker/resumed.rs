@@ -1,7 +1,7 @@
 //! Checks that I/O resumes, and then stays steady, while a fault of one host lasts.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Verdict, Violation};
+use super::{CheckVerdict, Claim, Violation};
 use crate::{
     history::Event,
     nemesis::{Bite, LASTING, Span, bites, spans},
@@ -15,18 +15,18 @@ const STALL_MAX: u64 = 5 * SECOND;
 
 /// Judges each lasting fault from its deadline to its end. A run injects one at a time, into a healthy cluster, so a
 /// working majority always exists.
-pub(super) fn resumed(events: &[Event]) -> Verdict {
+pub(super) fn resumed(events: &[Event]) -> CheckVerdict {
     let mut faults = bites(events);
     faults.retain(|bite| bite.fault.starts_with(LASTING));
     if faults.is_empty() {
-        return Verdict::Valid;
+        return CheckVerdict::Valid;
     }
     let spans = spans(events);
     let violation = |fault: &Bite| {
         let note = stall(fault, &spans)?;
         Some(Violation::noted(Claim::Stuck, [format!("{note}, during: {}", fault.fault)]))
     };
-    Verdict::of(faults.iter().filter_map(violation).collect())
+    CheckVerdict::of(faults.iter().filter_map(violation).collect())
 }
 
 /// Describes the first stall after the deadline of `fault`.

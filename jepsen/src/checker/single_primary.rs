@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Undecided, Verdict, Violation};
+use super::{CheckVerdict, Claim, Undecided, Violation};
 use crate::history::{Event, Op, TenureOf, noted};
 
 /// Checks the primary history of every segment.
-pub fn led(events: &[Event]) -> Verdict {
+pub fn led(events: &[Event]) -> CheckVerdict {
     let mut segments: BTreeMap<String, Vec<TenureOf>> = BTreeMap::new();
     for tenure in noted(events, Op::Reign, TenureOf::read) {
         segments.entry(tenure.segment.clone()).or_default().push(tenure);
     }
     if segments.is_empty() {
-        return Verdict::Unknown(Undecided::Nothing);
+        return CheckVerdict::Unknown(Undecided::Nothing);
     }
     let found = segments.values().filter_map(|tenures| two_at_a_time(tenures));
-    Verdict::of(found.map(|two| Violation::noted(Claim::TwoPrimaries, two)).collect())
+    CheckVerdict::of(found.map(|two| Violation::noted(Claim::TwoPrimaries, two)).collect())
 }
 
 fn two_at_a_time(tenures: &[TenureOf]) -> Option<[&TenureOf; 2]> {

@@ -1,16 +1,16 @@
 //! INV-LOAD: load alone changes no replica set.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Verdict, Violation};
+use super::{CheckVerdict, Claim, Violation};
 use crate::history::{Event, Op, Value};
 
 /// Fails on any recorded eviction. They are recorded only while no fault justifies them.
-pub(super) fn steady(events: &[Event]) -> Verdict {
+pub(super) fn steady(events: &[Event]) -> CheckVerdict {
     let evictions = events.iter().filter_map(|event| match (event.op, &event.value) {
         (Op::Evict, Value::Text(text)) => Some(Violation::noted(Claim::Evicted, [text])),
         _ => None,
     });
-    Verdict::of(evictions.collect())
+    CheckVerdict::of(evictions.collect())
 }
 
 #[cfg(test)]
@@ -24,7 +24,7 @@ mod tests {
     fn an_eviction_under_load_invalidates_the_run() {
         let is_reported = |events: &[Event]| {
             judge(events, Duration::MAX).iter().any(|(_, verdict)| {
-                matches!(verdict, Verdict::Invalid(found) if found.iter().any(|v| v.claim == Claim::Evicted))
+                matches!(verdict, CheckVerdict::Invalid(found) if found.iter().any(|v| v.claim == Claim::Evicted))
             })
         };
         let events = [

@@ -18,7 +18,7 @@ use rustix::fs::{OFlags, Stat};
 
 use super::{
     deferred::{Held, Outcome, When},
-    state::State,
+    state::DiskState,
 };
 
 /// Disables kernel caching of names and attributes, because a power cut changes them.
@@ -35,12 +35,12 @@ const O_DSYNC: i32 = 0o10_000;
 /// A pass-through file system over a backing directory.
 #[derive(Clone)]
 pub(super) struct Fuse {
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<DiskState>>,
     pub(super) held: Arc<Held>,
 }
 
 impl Fuse {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().expect("no panic while held")
     }
 }
@@ -91,7 +91,7 @@ impl Fuse {
     /// release all held replies in between, and this one would be held for ever.
     fn reply_when(
         &self,
-        change: impl FnOnce(&mut State) -> (io::Result<()>, When),
+        change: impl FnOnce(&mut DiskState) -> (io::Result<()>, When),
         reply: ReplyEmpty,
     ) {
         let mut state = self.state();

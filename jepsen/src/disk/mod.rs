@@ -48,7 +48,7 @@ pub use class::Class;
 use deferred::{Held, Outcome};
 use fuse::Fuse;
 pub use rule::{Access, Effect, Rule, RuleId};
-use state::{Power, State};
+use state::{DiskState, Power};
 
 /// Prefix of the mount source name. The owner's process id follows.
 const SOURCE: &str = "tidewater-disk-";
@@ -86,7 +86,7 @@ impl Lost {
 pub struct FaultyDisk {
     mountpoint: PathBuf,
     beneath: PathBuf,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     held: Arc<Held>,
     /// Serves until the mount is gone.
     _session: BackgroundSession,
@@ -140,7 +140,7 @@ impl FaultyDisk {
         }
         let root: OwnedFd = fs::File::open(&data)?.into();
         let trash: OwnedFd = fs::File::open(trash)?.into();
-        let state = Arc::new(Mutex::new(State::new(&root, trash, seed)?));
+        let state = Arc::new(Mutex::new(DiskState::new(&root, trash, seed)?));
         let held = Held::start()?;
         let mut config = Config::default();
         config.mount_options = vec![
@@ -153,7 +153,7 @@ impl FaultyDisk {
         Ok(Self { mountpoint, beneath: data, state, held, _session: session })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().expect("no panic while held")
     }
 

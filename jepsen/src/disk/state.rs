@@ -52,7 +52,7 @@ pub(super) enum Power {
 
 /// All state of a mounted disk. The FUSE thread and the fault injector share it under one lock.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct DiskState {
     pub(super) tree: Tree,
     pub(super) rules: Rules,
     pub(super) random: StdRng,
@@ -81,7 +81,7 @@ struct Durability {
 /// An operation's result and when to reply with it.
 type Timed<T> = (io::Result<T>, When);
 
-impl State {
+impl DiskState {
     pub(super) fn new(root: &OwnedFd, trash: OwnedFd, seed: u64) -> io::Result<Self> {
         Ok(Self {
             tree: Tree::new(root.try_clone()?),

@@ -16,7 +16,7 @@ use super::{
     disks::Disks,
     fault_kind::{DiskHarm, Harm, On},
     impact::END,
-    lane::{Lane, State},
+    lane::{Lane, LanePhase},
     lasting,
     partition::partition,
     plan::Fault,
@@ -150,16 +150,18 @@ impl<'c, 'a> Injector<'c, 'a> {
             if !wait(lane.due, &|| !is_first && is_over()) {
                 break;
             }
-            match std::mem::replace(&mut lane.state, State::Over) {
+            match std::mem::replace(&mut lane.state, LanePhase::Over) {
                 // A cluster-wide fault runs alone, because its restart cannot wait for partitioned servers.
-                State::Quiet(fault) if !self.harmed.is_empty() && fault.is_total() => {
+                LanePhase::Quiet(fault) if !self.harmed.is_empty() && fault.is_total() => {
                     lane.postpone(fault, POLL_INTERVAL);
                 }
-                State::Quiet(fault) if self.is_total => lane.postpone(fault, POLL_INTERVAL),
-                State::Quiet(fault) if fault.harm.may_cost_a_disk() && self.whole().is_err() => {
+                LanePhase::Quiet(fault) if self.is_total => lane.postpone(fault, POLL_INTERVAL),
+                LanePhase::Quiet(fault)
+                    if fault.harm.may_cost_a_disk() && self.whole().is_err() =>
+                {
                     lane.postpone(fault, DISK_POLL_INTERVAL);
                 }
-                State::Quiet(fault) => {
+                LanePhase::Quiet(fault) => {
                     self.restart_exited()?;
                     match self.begin(fault)? {
                         Some(active) => {
@@ -169,16 +171,16 @@ impl<'c, 'a> Injector<'c, 'a> {
                         None => lane.pause(Instant::now()),
                     }
                 }
-                State::Active(active) if self.waits_for_a_hit(&active) => {
+                LanePhase::Active(active) if self.waits_for_a_hit(&active) => {
                     lane.activate(active, Instant::now() + DISK_POLL_INTERVAL);
                 }
-                State::Active(active) => {
+                LanePhase::Active(active) => {
                     let costs_a_replica = active.fault.harm.costs_a_replica();
                     self.end(active, is_single)?;
                     let now = Instant::now();
                     if costs_a_replica { lane.recover(now) } else { lane.pause(now) }
                 }
-                State::Recovering => {
+                LanePhase::Recovering => {
                     self.restart_exited()?;
                     let is_whole = self.whole().is_ok();
                     if is_whole {
@@ -187,12 +189,12 @@ impl<'c, 'a> Injector<'c, 'a> {
                     let now = Instant::now();
                     if is_whole { lane.pause(now) } else { lane.recover(now) }
                 }
-                State::Over => {}
+                LanePhase::Over => {}
             }
         }
         lanes.into_iter().try_for_each(|lane| match lane.state {
-            State::Active(active) => self.end(active, false),
-            State::Quiet(_) | State::Recovering | State::Over => Ok(()),
+            LanePhase::Active(active) => self.end(active, false),
+            LanePhase::Quiet(_) | LanePhase::Recovering | LanePhase::Over => Ok(()),
         })
     }
 

@@ -10,13 +10,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// One lane of a schedule, while it is carried out.
 pub(super) struct Lane<U> {
     faults: std::vec::IntoIter<Fault>,
-    pub(super) state: State<U>,
+    pub(super) state: LanePhase<U>,
     /// Time of the lane's next step.
     pub(super) due: Instant,
 }
 
 /// The phase of a lane.
-pub(super) enum State<U> {
+pub(super) enum LanePhase<U> {
     /// Waiting to start this fault.
     Quiet(Fault),
     /// A fault is active.
@@ -29,7 +29,7 @@ pub(super) enum State<U> {
 
 impl<U> Lane<U> {
     pub(super) fn new(faults: Vec<Fault>, now: Instant) -> Self {
-        let mut lane = Self { faults: faults.into_iter(), state: State::Over, due: now };
+        let mut lane = Self { faults: faults.into_iter(), state: LanePhase::Over, due: now };
         lane.pause(now);
         lane
     }
@@ -39,31 +39,31 @@ impl<U> Lane<U> {
         self.state = match self.faults.next() {
             Some(fault) => {
                 self.due = now + fault.after;
-                State::Quiet(fault)
+                LanePhase::Quiet(fault)
             }
-            None => State::Over,
+            None => LanePhase::Over,
         };
     }
 
     /// Postpones a fault that cannot start yet.
     pub(super) fn postpone(&mut self, fault: Fault, time: Duration) {
-        self.state = State::Quiet(fault);
+        self.state = LanePhase::Quiet(fault);
         self.due += time;
     }
 
     /// Marks a fault as active until `until`.
     pub(super) fn activate(&mut self, active: U, until: Instant) {
-        self.state = State::Active(active);
+        self.state = LanePhase::Active(active);
         self.due = until;
     }
 
     /// Holds back the next fault until the cluster has recovered.
     pub(super) fn recover(&mut self, now: Instant) {
-        self.state = State::Recovering;
+        self.state = LanePhase::Recovering;
         self.due = now + POLL_INTERVAL;
     }
 
     pub(super) fn is_over(&self) -> bool {
-        matches!(self.state, State::Over)
+        matches!(self.state, LanePhase::Over)
     }
 }

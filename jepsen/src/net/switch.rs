@@ -59,7 +59,7 @@ struct Late {
     frame: Vec<u8>,
 }
 
-struct State {
+struct SwitchTables {
     ports: BTreeMap<[u8; ADDRESS], usize>,
     wires: Vec<Wire>,
     /// When the last frame to each port is due, of those that stay in order.
@@ -72,7 +72,7 @@ struct State {
 struct Shared {
     taps: Vec<OwnedFd>,
     /// A lock because each port has a thread of its own.
-    state: Mutex<State>,
+    state: Mutex<SwitchTables>,
     changed: Condvar,
     is_over: AtomicBool,
 }
@@ -86,7 +86,7 @@ impl Switch {
     /// A switch with a port for each device. `seed` fixes what is drawn.
     pub(super) fn start(taps: Vec<OwnedFd>, seed: u64) -> io::Result<Self> {
         let now = Instant::now();
-        let state = State {
+        let state = SwitchTables {
             ports: BTreeMap::new(),
             wires: vec![Wire::default(); taps.len()],
             last_due: vec![now; taps.len()],
@@ -129,7 +129,7 @@ impl Drop for Switch {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SwitchTables> {
         self.state.lock().expect("no panic while held")
     }
 
@@ -195,7 +195,7 @@ impl Shared {
     }
 }
 
-impl State {
+impl SwitchTables {
     /// Applies wire faults. Returns true if the frame was queued for later delivery.
     fn is_late(&mut self, from: usize, to: usize, frame: &[u8]) -> bool {
         let out = self.wires[from];

@@ -6,7 +6,7 @@ use super::{
     text::{ms, name, summary},
 };
 use crate::{
-    checker::Verdict,
+    checker::CheckVerdict,
     nemesis::Bite,
     run::{Outcome, RunSpec},
 };
@@ -28,7 +28,7 @@ pub fn html(spec: &RunSpec, outcome: &Outcome) -> String {
         name(&spec.nemesis),
         spec.seed
     );
-    let verdict = |(checker, verdict): &(&str, Verdict)| {
+    let verdict = |(checker, verdict): &(&str, CheckVerdict)| {
         format!("<tr><td>{checker}</td><td>{}</td></tr>\n", verdict.rank())
     };
     let verdicts = outcome.verdicts.iter().map(verdict).collect::<Vec<_>>().concat();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tidewater_jepsen::{
-    checker::{Rank, Verdict},
+    checker::{CheckVerdict, Rank},
     disk::can_mount,
     history::{CodedOf, DecisionsOf, DirectReadsOf, Event, Managed, Op, Value, read_json},
     nemesis::{Bite, Nemesis, bites, can_jump},
@@ -66,7 +66,10 @@ fn valid_until(
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
-    assert!(outcome.verdicts.iter().all(|(_, verdict)| *verdict == Verdict::Valid), "{summary}");
+    assert!(
+        outcome.verdicts.iter().all(|(_, verdict)| *verdict == CheckVerdict::Valid),
+        "{summary}"
+    );
     (outcome, directory)
 }
 
@@ -249,7 +252,7 @@ fn power_cuts_expose_disks_that_ignore_syncs() {
     let (spec, outcome, _directory) = run_for(Workload::Registers, Nemesis::LyingDisks, 6);
     let summary = report::summary(&spec, &outcome);
     // A progress violation alone would not prove that the data loss was detected.
-    let shows = |(checker, verdict): &(&str, Verdict)| {
+    let shows = |(checker, verdict): &(&str, CheckVerdict)| {
         *checker != "progress" && verdict.rank() == Rank::Invalid
     };
     assert!(outcome.verdicts.iter().any(shows), "{summary}");

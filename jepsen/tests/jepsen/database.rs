@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_jepsen::{
-    checker::{Rank, Verdict},
+    checker::{CheckVerdict, Rank},
     history::{Event, Kind, Op},
     nemesis::{Nemesis, bites},
     report,
@@ -48,7 +48,7 @@ fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duratio
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
     let committed = outcome.verdicts.iter().find(|(checker, _)| *checker == "committed");
-    assert_eq!(committed.map(|(_, verdict)| verdict), Some(&Verdict::Valid), "{summary}");
+    assert_eq!(committed.map(|(_, verdict)| verdict), Some(&CheckVerdict::Valid), "{summary}");
     assert!(commits(&outcome.events) >= COMMITTED_MIN, "{summary}");
     assert!(has_crashed(&outcome.events), "the machine never crashed: {summary}");
 }

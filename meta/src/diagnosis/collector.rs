@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use super::{Finding, Problem, finding::Subject};
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// The findings of one health review.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Findings {
     }
 
     /// Adds the result of a check. Each problem counts toward the volume that its subject names, if any.
-    pub(crate) fn add_all(&mut self, state: &State, finding: Finding, problems: &[Problem]) {
+    pub(crate) fn add_all(&mut self, state: &ClusterState, finding: Finding, problems: &[Problem]) {
         let names_volume = finding.subject().names_volume();
         for (subject, message) in problems {
             let volume = if names_volume { volume_of(state, subject) } else { None };
@@ -129,7 +129,7 @@ fn keep_worst(worst: &mut BTreeMap<VolumeId, Finding>, volume: VolumeId, finding
 }
 
 /// The volume that a subject names. A volume's own name may contain `#` and `@`, and a snapshot's name `#`.
-fn volume_of(state: &State, subject: &str) -> Option<VolumeId> {
+fn volume_of(state: &ClusterState, subject: &str) -> Option<VolumeId> {
     let before = |separator| subject.rsplit_once(separator).map(|(name, _)| name);
     let mut names = [Some(subject), before('#'), before('@')].into_iter().flatten();
     names.find_map(|name| state.index.names.get(name)).copied()

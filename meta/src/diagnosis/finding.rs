@@ -4,7 +4,7 @@
 use tidewater_proto::rpc::Severity;
 
 use super::{Observations, Problem, checks};
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// The kind of object that a finding is about. A name alone is ambiguous, because a program or a server can have the
 /// same name as a volume.
@@ -53,7 +53,7 @@ impl Finding {
 #[derive(Clone, Copy)]
 pub(crate) enum Source {
     /// The leader calls this function for every health request and once a second, under the state's read lock.
-    Check(fn(&State, &Observations) -> Vec<Problem>),
+    Check(fn(&ClusterState, &Observations) -> Vec<Problem>),
     /// The scan in `checks::servers` or `checks::segments` raises it. An outage can affect every segment, so the scan
     /// runs in batches and formats only the messages that are listed.
     Scan,

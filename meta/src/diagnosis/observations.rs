@@ -16,7 +16,7 @@ use crate::{
         state_hashes::HashComparisons,
     },
     raft::links::Link,
-    state::State,
+    state::ClusterState,
 };
 
 /// A meta node's report about itself, or the reason why the node counts as down.
@@ -74,7 +74,7 @@ impl Observations {
     /// The reports of the chunkservers that are up.
     pub(super) fn server_reports(
         &self,
-        state: &State,
+        state: &ClusterState,
     ) -> impl Iterator<Item = (ServerId, &rpc::ProcessHealth)> {
         let up = state.servers.keys().filter(|&&id| !self.detector.judge(id, self.now).is_dead());
         up.filter_map(|&id| Some((id, &self.detector.beat(id)?.health)))

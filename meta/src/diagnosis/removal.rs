@@ -15,14 +15,14 @@ use tidewater_proto::{
 use crate::{
     schedule::erasure::status::intact,
     state::{
-        State,
+        ClusterState,
         hosts::{has_diverged_on, is_stale_on},
     },
 };
 
 /// The servers that leave, and the condition of the cluster.
 pub(crate) struct Departure<'a> {
-    pub(crate) state: &'a State,
+    pub(crate) state: &'a ClusterState,
     pub(crate) leaving: BTreeSet<ServerId>,
     /// The leaving servers that are down, and already were when the operator confirmed.
     pub(crate) lost: BTreeSet<ServerId>,
@@ -132,13 +132,13 @@ mod tests {
 
     const SERVER: ServerId = ServerId(3);
 
-    fn state_with(servers: u64, record: SegmentRecord) -> State {
+    fn state_with(servers: u64, record: SegmentRecord) -> ClusterState {
         let mut state = World::new(servers).state;
         state.put_segment(record);
         state
     }
 
-    fn departure<'a>(state: &'a State, up: &[u64]) -> Departure<'a> {
+    fn departure<'a>(state: &'a ClusterState, up: &[u64]) -> Departure<'a> {
         let up: BTreeSet<_> = up.iter().copied().map(ServerId).collect();
         let leaving = BTreeSet::from([SERVER]);
         Departure { state, lost: &leaving - &up, leaving, up, unreadable: BTreeSet::new() }

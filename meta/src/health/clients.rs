@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::detector::{Heartbeat, Millis};
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// A report outlasts one failed heartbeat.
 const REPORT_TTL: Millis = 6_000;
@@ -65,7 +65,12 @@ pub(crate) struct ClientReports {
 impl ClientReports {
     /// Replaces the reports of `request.sessions`. Ignores entries about other sessions, and about volumes that
     /// their session does not read.
-    pub(crate) fn record(&mut self, state: &State, request: &rpc::SessionHeartbeats, now: Millis) {
+    pub(crate) fn record(
+        &mut self,
+        state: &ClusterState,
+        request: &rpc::SessionHeartbeats,
+        now: Millis,
+    ) {
         let sessions: BTreeSet<_> = request.sessions.iter().copied().map(SessionId).collect();
         for session in &sessions {
             self.sessions.remove(session);
@@ -111,7 +116,7 @@ impl ClientReports {
     }
 
     /// Drops expired reports and derives the links from the others.
-    pub(crate) fn review(&mut self, state: &State, now: Millis) {
+    pub(crate) fn review(&mut self, state: &ClusterState, now: Millis) {
         let Self { sessions, servers, links } = self;
         sessions
             .retain(|id, report| now < report.at + REPORT_TTL && state.attachments.contains(id));
@@ -142,7 +147,7 @@ impl ClientReports {
     /// Each report with the name of the attached volume and a description of its holder.
     pub(crate) fn with_holders<'a>(
         &'a self,
-        state: &'a State,
+        state: &'a ClusterState,
     ) -> impl Iterator<Item = (&'a Report, &'a str, String)> {
         self.sessions.iter().filter_map(|(session, report)| {
             let row = state.attachments.get(session)?;
@@ -154,7 +159,7 @@ impl ClientReports {
     /// The responsive servers that the clients on each host cannot reach.
     pub(crate) fn broken_by_host<'a>(
         &self,
-        state: &'a State,
+        state: &'a ClusterState,
     ) -> BTreeMap<&'a str, BTreeSet<ServerId>> {
         let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
         for (session, report) in &self.sessions {

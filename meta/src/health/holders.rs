@@ -13,7 +13,7 @@ use tidewater_proto::ids::SessionId;
 
 use super::detector::Millis;
 use crate::state::{
-    State,
+    ClusterState,
     apply::batch::BATCH_MAX,
     command::Command,
     rows::{AttachMode, AttachmentRow, Holder, Liveness},
@@ -31,7 +31,7 @@ const STALL: Millis = 3_000;
 
 /// The result of one review.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct HolderReview {
     /// Commands that end expired attachments and delete abandoned snapshots.
     pub(crate) commands: Vec<Command>,
     /// The volume's name and a message for each dead holder.
@@ -102,7 +102,7 @@ impl Holders {
     }
 
     /// The volume's name and a message for each session that has lost writes.
-    pub(crate) fn losses(&self, state: &State) -> Vec<(String, String)> {
+    pub(crate) fn losses(&self, state: &ClusterState) -> Vec<(String, String)> {
         let rows = self.lost_writes.iter().filter_map(|session| state.attachments.get(session));
         let report = |row: &AttachmentRow| {
             let Holder { program, instance, host, .. } = &row.holder;
@@ -132,7 +132,7 @@ impl Holders {
     }
 
     /// Judges every holder. Call it about once a second, each time after a quorum has confirmed `term`.
-    pub(crate) fn review(&mut self, state: &State, term: u64, now: Millis) -> Verdict {
+    pub(crate) fn review(&mut self, state: &ClusterState, term: u64, now: Millis) -> HolderReview {
         self.lead(term, now);
         if now.saturating_sub(self.reviewed) > STALL {
             self.listening_since = now;
@@ -167,14 +167,14 @@ impl Holders {
         let mut commands: Vec<_> = expired.chunks(BATCH_MAX).map(expire).collect();
         commands.extend(super::templates::unused(state));
         commands.extend(self.abandoned_snapshots(state, now));
-        Verdict { commands, dead }
+        HolderReview { commands, dead }
     }
 
     fn silent_for(&self, heard: Millis, now: Millis) -> Millis {
         now.saturating_sub(heard.max(self.listening_since))
     }
 
-    fn abandoned_snapshots(&mut self, state: &State, now: Millis) -> Vec<Command> {
+    fn abandoned_snapshots(&mut self, state: &ClusterState, now: Millis) -> Vec<Command> {
         let tables = &state.snapshots;
         let known = std::mem::take(&mut self.temporary);
         let mut commands = Vec::new();
@@ -210,7 +210,7 @@ fn silence(row: &AttachmentRow, age: Millis) -> String {
     )
 }
 
-fn report(state: &State, row: &AttachmentRow, age: Millis) -> Option<(String, String)> {
+fn report(state: &ClusterState, row: &AttachmentRow, age: Millis) -> Option<(String, String)> {
     let volume = state.volumes.get(&row.volume)?.name.clone();
     let held = match row.snapshot {
         0 if row.is_incoming() => format!("volume {volume:?} as the destination of a handover"),

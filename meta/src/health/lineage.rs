@@ -26,7 +26,7 @@ const RESTART_SILENCE: Millis = 500;
 const REPORTED_FOR: Millis = 10 * 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum DirectoryVerdict {
     Current,
     /// The registered run has been neither heard nor silent for long enough.
     Undecided,
@@ -53,12 +53,12 @@ impl Inquiry {
         (new, runs): (&RegisterServer, &[u64]),
         detector: &Detector,
         now: Millis,
-    ) -> Verdict {
+    ) -> DirectoryVerdict {
         if runs.is_empty() || registered.run == new.run || registered.run == RunId::default() {
-            return Verdict::Current;
+            return DirectoryVerdict::Current;
         }
         if is_recorded(registered.run) && !runs.contains(&registered.run.0) {
-            return Verdict::Stale;
+            return DirectoryVerdict::Stale;
         }
         let same_place = registered.address.shards == new.shards;
         let (heard, silence) = detector.last_heard(registered.id, now);
@@ -67,12 +67,12 @@ impl Inquiry {
             self.beats += 1;
         }
         match detector.judge(registered.id, now) {
-            Liveness::Dead { .. } => Verdict::Current,
-            Liveness::Leaving if same_place => Verdict::Current,
-            Liveness::Leaving => Verdict::Undecided,
-            _ if self.beats >= BEATS => Verdict::Duplicate,
-            _ if same_place && silence >= RESTART_SILENCE => Verdict::Current,
-            Liveness::Alive | Liveness::Suspect => Verdict::Undecided,
+            Liveness::Dead { .. } => DirectoryVerdict::Current,
+            Liveness::Leaving if same_place => DirectoryVerdict::Current,
+            Liveness::Leaving => DirectoryVerdict::Undecided,
+            _ if self.beats >= BEATS => DirectoryVerdict::Duplicate,
+            _ if same_place && silence >= RESTART_SILENCE => DirectoryVerdict::Current,
+            Liveness::Alive | Liveness::Suspect => DirectoryVerdict::Undecided,
         }
     }
 }
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_directory_of_a_silent_server_is_current() {
-        use Verdict::{Current, Duplicate, Stale, Undecided};
+        use DirectoryVerdict::{Current, Duplicate, Stale, Undecided};
         let last = recorded_run(1);
         let new = recorded_run(2);
         let row = World::new(1).state.servers.get(&ServerId(1)).cloned().unwrap();

@@ -14,7 +14,7 @@ use tidewater_proto::{
 };
 
 use crate::state::{
-    State,
+    ClusterState,
     predict::Mode,
     rows::{AttachmentRow, Holder, Topology},
 };
@@ -138,7 +138,7 @@ impl Readers {
     /// Like [`Self::updated`], which visits every attachment, but returns `None` if no input has changed.
     pub(crate) fn refreshed(
         &self,
-        state: &State,
+        state: &ClusterState,
         seen: &Observations<'_>,
         round_trips_version: u64,
     ) -> Option<Self> {
@@ -147,7 +147,7 @@ impl Readers {
     }
 
     /// The readers after the changes in `state`.
-    pub(crate) fn updated(&self, state: &State, seen: &Observations<'_>) -> Self {
+    pub(crate) fn updated(&self, state: &ClusterState, seen: &Observations<'_>) -> Self {
         let mut attachments = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
         for row in state.attachments.values().filter(|row| !row.is_probe() && !row.is_incoming()) {
             // A clone's reader also reads its ancestors.
@@ -224,7 +224,7 @@ fn is_same_host(a: &str, b: &str) -> bool {
 
 /// Finds the distances of a host from its name.
 struct Locator<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     seen: &'a Observations<'a>,
     /// The labels of each known host, merged from the servers, agents and clients on it.
     labels: BTreeMap<String, Topology>,
@@ -234,7 +234,7 @@ struct Locator<'a> {
 }
 
 impl<'a> Locator<'a> {
-    fn new(state: &'a State, seen: &'a Observations<'a>) -> Self {
+    fn new(state: &'a ClusterState, seen: &'a Observations<'a>) -> Self {
         let mut labels = BTreeMap::<String, Topology>::new();
         let mut machines = BTreeMap::new();
         let mut learn = |host: String, topology: &Topology| {
@@ -332,7 +332,7 @@ mod tests {
     fn readers_are_located_once_per_change_of_an_input() {
         let mut state = World::new(1).state;
         let mut readers = Readers::default();
-        let mut count = |state: &State, version, standbys: &[VolumeId]| {
+        let mut count = |state: &ClusterState, version, standbys: &[VolumeId]| {
             let standbys = standbys.iter().map(|&id| (id, Topology::default())).collect();
             let seen = Observations { wall_ms: 0, round_trips: &|_| BTreeMap::new(), standbys };
             (0..3)

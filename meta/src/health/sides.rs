@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use super::{clients::Link, detector::Millis};
 use crate::state::{
-    State,
+    ClusterState,
     rows::{AttachMode, AttachState, AttachmentRow},
 };
 
@@ -82,7 +82,10 @@ fn is_writer(row: &AttachmentRow) -> bool {
 
 /// The volumes whose side the session decides: its own and its ancestors, except those that only it reads while
 /// another session writes.
-fn decided_by<'a>(state: &'a State, row: &'a AttachmentRow) -> impl Iterator<Item = VolumeId> {
+fn decided_by<'a>(
+    state: &'a ClusterState,
+    row: &'a AttachmentRow,
+) -> impl Iterator<Item = VolumeId> {
     let ancestors = state.snapshots.ancestors(row.volume).map(|key| key.volume);
     std::iter::once(row.volume).chain(ancestors).filter(move |&volume| {
         volume == row.volume && is_writer(row) || !state.attachments_of(volume).any(is_writer)
@@ -91,7 +94,7 @@ fn decided_by<'a>(state: &'a State, row: &'a AttachmentRow) -> impl Iterator<Ite
 
 impl Sides {
     /// The answer about `link`, or `None` if a decision should ask for one and wait.
-    pub(crate) fn reach(&self, state: &State, link: Link) -> Option<Reach> {
+    pub(crate) fn reach(&self, state: &ClusterState, link: Link) -> Option<Reach> {
         if let Some(poll) = self.result(link) {
             return Some(match poll.misses() {
                 0 if poll.votes.is_empty() => Reach::Unknown,
@@ -117,7 +120,7 @@ impl Sides {
     /// The attachments that decide the volume's side, as of the last review.
     pub(crate) fn deciders<'a>(
         &'a self,
-        state: &'a State,
+        state: &'a ClusterState,
         volume: VolumeId,
     ) -> impl Iterator<Item = &'a AttachmentRow> {
         let sessions = self.deciders.get(&volume).into_iter().flatten();
@@ -131,7 +134,7 @@ impl Sides {
     /// Takes the answers in a client's heartbeat, and returns the orders for its reply.
     pub(crate) fn exchange(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         request: &rpc::SessionHeartbeats,
         now: Millis,
     ) -> Vec<rpc::SessionProbeOrder> {
@@ -158,7 +161,7 @@ impl Sides {
         rows.flat_map(|row| self.orders_for(state, row)).collect()
     }
 
-    fn orders_for(&self, state: &State, row: &AttachmentRow) -> Vec<rpc::SessionProbeOrder> {
+    fn orders_for(&self, state: &ClusterState, row: &AttachmentRow) -> Vec<rpc::SessionProbeOrder> {
         let polls = decided_by(state, row).flat_map(|volume| {
             self.polls.range((volume, ServerId(0))..=(volume, ServerId(u64::MAX)))
         });
@@ -172,7 +175,7 @@ impl Sides {
     }
 
     /// Closes the polls that are complete or overdue, and forgets old answers.
-    pub(crate) fn review(&mut self, state: &State, has_faults: bool, now: Millis) {
+    pub(crate) fn review(&mut self, state: &ClusterState, has_faults: bool, now: Millis) {
         self.older_clients.retain(|_, at| now < *at + OLDER_CLIENT_TTL);
         self.deciders.clear();
         if !has_faults {

@@ -4,7 +4,7 @@
 use tidewater_proto::{ids::VolumeId, rpc};
 
 use crate::state::{
-    State,
+    ClusterState,
     backup::{RecordedProblem, ScheduleRow},
     standby::{Backup, Phase, Source, StandbyRow},
 };
@@ -24,7 +24,12 @@ pub(crate) fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
 }
 
 /// A schedule also covers the standbys that it has not seen yet.
-pub(crate) fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: u64) -> bool {
+pub(crate) fn is_overdue(
+    state: &ClusterState,
+    id: VolumeId,
+    row: &StandbyRow,
+    now_ms: u64,
+) -> bool {
     let scheduled = state.schedules_of(state.volume_name(id), true).map(|(_, own)| own.every_ms);
     let every_ms = row.every_ms.or_else(|| scheduled.min());
     row.phase == Phase::Unverified
@@ -32,29 +37,31 @@ pub(crate) fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: 
 }
 
 /// The followers' problems, except those whose volume has since been created, renamed, promoted or demoted.
-pub(crate) fn problems(state: &State) -> impl Iterator<Item = (&ScheduleRow, &RecordedProblem)> {
+pub(crate) fn problems(
+    state: &ClusterState,
+) -> impl Iterator<Item = (&ScheduleRow, &RecordedProblem)> {
     let rows = state.policies.backups.schedules.values();
     rows.flat_map(|row| row.problems.iter().map(move |known| (row, known)))
         .filter(move |(_, known)| known.binding == state.binding(&known.problem))
 }
 
 /// The standbys outside the trash.
-pub(crate) fn rows(state: &State) -> impl Iterator<Item = (VolumeId, &StandbyRow)> {
+pub(crate) fn rows(state: &ClusterState) -> impl Iterator<Item = (VolumeId, &StandbyRow)> {
     let rows = state.policies.standbys.rows.iter().map(|(&id, row)| (id, row));
     rows.filter(|(id, row)| row.phase != Phase::Promoted && !state.index.trashed.contains(id))
 }
 
-pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<rpc::Standby> {
+pub(crate) fn statuses(state: &ClusterState, now_ms: u64) -> Vec<rpc::Standby> {
     rows(state).filter_map(|(id, _)| describe(state, id, now_ms)).collect()
 }
 
 /// The status of a standby that has not been promoted.
-pub(crate) fn of(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
+pub(crate) fn of(state: &ClusterState, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
     state.standby(id).and_then(|_| describe(state, id, now_ms))
 }
 
 /// The status of a standby or a promoted volume.
-pub(crate) fn describe(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
+pub(crate) fn describe(state: &ClusterState, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
     let row = state.policies.standbys.rows.get(&id)?;
     let local = state.volumes.get(&id)?;
     let phase = match row.phase {

@@ -5,14 +5,14 @@ use std::{cell::LazyCell, cmp::Reverse, collections::BTreeSet};
 
 use tidewater_proto::{feature_level::RELEASE_0_2, ids::VolumeId, template::former_name};
 
-use crate::state::{State, command::Command};
+use crate::state::{ClusterState, command::Command};
 
 /// Time in the trash, as after `volume delete`.
 const KEEP_MS: u64 = 24 * 3_600_000;
 
 /// Returns the commands that delete unused retired templates, with each clone before its parent.
 /// A command is rejected if its volume has been renamed, cloned or attached meanwhile.
-pub(crate) fn unused(state: &State) -> Vec<Command> {
+pub(crate) fn unused(state: &ClusterState) -> Vec<Command> {
     // Restored metadata may not know all clones yet.
     if state.feature_level() < RELEASE_0_2 || state.restoring().is_some() {
         return Vec::new();

@@ -22,7 +22,7 @@ use crate::{
     config::MetaConfig,
     consensus::{Consensus, Reply},
     state::{
-        State,
+        ClusterState,
         certificates::{LineRow, ListOrder, Op},
         command::Command,
         outcome::Rejected,
@@ -64,7 +64,7 @@ pub(crate) fn credentials() -> Result<Credentials, Rejected> {
         .ok_or_else(|| Rejected::conflict("this meta node does not use TLS"))
 }
 
-pub(crate) fn published(state: &State) -> Result<Revocations, Rejected> {
+pub(crate) fn published(state: &ClusterState) -> Result<Revocations, Rejected> {
     Revocations::parse(state.security.revocations.pem().as_bytes()).map_err(Rejected::invalid)
 }
 
@@ -83,7 +83,7 @@ impl IssuerChain {
         Ok(Self(chain))
     }
 
-    pub(crate) fn of(state: &State) -> Result<Self, Rejected> {
+    pub(crate) fn of(state: &ClusterState) -> Result<Self, Rejected> {
         let missing = "the cluster has no issuer; give --ca, or run `tidewater cert delegate` once";
         let pem = state.security.certificates.issuer.get(&Single);
         Self::parse(pem.ok_or_else(|| Rejected::conflict(missing))?)

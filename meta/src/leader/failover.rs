@@ -14,7 +14,7 @@ use crate::{
     diagnosis::{Finding, Warnings, checks},
     health::detector::Millis,
     schedule::failover::{Decision, Supervisor},
-    state::{State, command::Command, failover::Op, rows::Topology},
+    state::{ClusterState, command::Command, failover::Op, rows::Topology},
     sync::lock,
 };
 
@@ -43,7 +43,7 @@ impl Failover {
     /// The location of the standby that would take over each supervised volume, if it is on another host.
     pub(crate) fn standbys(
         &self,
-        state: &State,
+        state: &ClusterState,
         term: u64,
         now: Millis,
     ) -> BTreeMap<VolumeId, Topology> {

@@ -17,7 +17,7 @@ use crate::{
     reports::Fleet,
     schedule::migration::request::usable_bytes,
     state::{
-        State,
+        ClusterState,
         command::Command,
         handover::{self, snapshot_name},
         snapshot::{Begin, Op},
@@ -59,7 +59,7 @@ pub(crate) async fn preserve(
 }
 
 /// Whether preserving more of the volume could fill one of its servers.
-fn lacks_space(state: &State, detector: &Detector, volume: VolumeId) -> bool {
+fn lacks_space(state: &ClusterState, detector: &Detector, volume: VolumeId) -> bool {
     let margin = state.volumes.get(&volume).map_or(0, |row| row.size_bytes.min(MARGIN_BYTES));
     let mut tight = state.servers.values().filter(|row| usable_bytes(row, detector) < margin);
     tight.any(|row| {
@@ -69,7 +69,11 @@ fn lacks_space(state: &State, detector: &Detector, volume: VolumeId) -> bool {
 }
 
 /// The deletions that are due. Their actor, which appears in the event, gives the reason.
-fn deletions(state: &State, now_ms: u64, lacks_space: impl Fn(VolumeId) -> bool) -> Vec<Command> {
+fn deletions(
+    state: &ClusterState,
+    now_ms: u64,
+    lacks_space: impl Fn(VolumeId) -> bool,
+) -> Vec<Command> {
     let tables = &state.snapshots;
     let mut volumes = BTreeMap::<_, Vec<_>>::new();
     for (&key, row) in tables.rows.iter().filter(|(_, row)| row.precedes_handover()) {

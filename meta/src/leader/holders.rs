@@ -8,7 +8,7 @@ use tidewater_proto::rpc::MountProblem;
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings},
-    health::holders::Verdict,
+    health::holders::HolderReview,
     reports::Clients,
     state::{command::Command, handover::Op},
 };
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_secs(1);
 pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &Warnings) {
     loop {
         tokio::time::sleep(TICK).await;
-        let Verdict { commands, dead } = review(consensus, clients).await.unwrap_or_default();
+        let HolderReview { commands, dead } = review(consensus, clients).await.unwrap_or_default();
         warnings.set(Finding::HolderDead, dead);
         warnings.set(Finding::WritesLost, lost_writes(consensus, clients));
         warnings.set(Finding::MountLost, failed_mounts(consensus, clients, MountProblem::Lost));
@@ -59,7 +59,7 @@ fn failed_mounts(
 
 /// Returns `None` unless a quorum confirms this leader. Without a quorum the leader refuses heartbeats, so every
 /// holder would appear dead.
-async fn review(consensus: &Consensus, clients: &Clients) -> Option<Verdict> {
+async fn review(consensus: &Consensus, clients: &Clients) -> Option<HolderReview> {
     consensus.led_term()?;
     let term = consensus.authoritative().await.ok()?;
     let view = consensus.view();

@@ -8,7 +8,7 @@ use super::health::peers::Probed;
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
-    state::{State, command::Command, hosts::Op},
+    state::{ClusterState, command::Command, hosts::Op},
 };
 
 const TICK: Duration = Duration::from_secs(1);
@@ -52,7 +52,11 @@ pub(crate) async fn record(consensus: &Consensus, config: &MetaConfig, probed: &
     consensus.attempt(command, "cannot record the hosts of the meta nodes").await;
 }
 
-fn name<'a>(state: &'a State, report: &'a rpc::ProcessHealth, address: &str) -> Option<&'a str> {
+fn name<'a>(
+    state: &'a ClusterState,
+    report: &'a rpc::ProcessHealth,
+    address: &str,
+) -> Option<&'a str> {
     if !report.host.is_empty() {
         return Some(&report.host);
     }

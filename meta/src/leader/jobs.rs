@@ -19,7 +19,7 @@ use crate::{
         progress::Tracker,
         space::{self, Growth},
     },
-    state::{State, command::Command, job::Op, outcome::Rejected},
+    state::{ClusterState, command::Command, job::Op, outcome::Rejected},
     sync::lock,
     telemetry::Telemetry,
 };
@@ -141,7 +141,11 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, jobs: &Jobs)
 }
 
 /// `unclaimed` holds the time at which each import without a session was first seen.
-fn abandoned(state: &State, unclaimed: &mut BTreeMap<VolumeId, Millis>, now: Millis) -> Vec<Op> {
+fn abandoned(
+    state: &ClusterState,
+    unclaimed: &mut BTreeMap<VolumeId, Millis>,
+    now: Millis,
+) -> Vec<Op> {
     unclaimed.retain(|volume, _| state.jobs.rows.get(volume).is_some_and(|r| r.session.is_none()));
     let rows = state.jobs.rows.iter().filter(|&(&volume, row)| match row.session {
         Some(_) => state.is_abandoned(row),

@@ -20,7 +20,7 @@ use crate::{
         rebalance::{self, Goal, fragments, shedding, spread},
     },
     state::{
-        State,
+        ClusterState,
         command::Command,
         migration::{Op, Phase, Reason, Start},
         outcome::{Applied, Rejected},
@@ -160,7 +160,7 @@ impl Rebalancer {
         });
     }
 
-    fn is_paused(&self, state: &State, now: Millis, backoff: Millis) -> bool {
+    fn is_paused(&self, state: &ClusterState, now: Millis, backoff: Millis) -> bool {
         self.failed.is_some_and(|at| now < at + backoff) || state.check_upgraded().is_err()
     }
 
@@ -278,7 +278,7 @@ impl Rebalancer {
 }
 
 /// Whether a source or a destination of the migration satisfies `matches`.
-fn involves(state: &State, request: &Request, matches: impl Fn(ServerId) -> bool) -> bool {
+fn involves(state: &ClusterState, request: &Request, matches: impl Fn(ServerId) -> bool) -> bool {
     let Destination::Exact(targets) = &request.destination else { return false };
     targets.iter().any(|(&index, targets)| {
         let record = state.segment(SegmentId { volume: request.spec.volume, index });
@@ -288,7 +288,7 @@ fn involves(state: &State, request: &Request, matches: impl Fn(ServerId) -> bool
 }
 
 /// Rebalancing migrations run one at a time, unless servers are nearly full. Evening out also waits for all others.
-fn may_start(state: &State, goal: Goal) -> bool {
+fn may_start(state: &ClusterState, goal: Goal) -> bool {
     let running = &state.migrations.running;
     let own = running.iter().filter(|(_, row)| row.spec.reason == Reason::Rebalance).count();
     match goal {

@@ -21,7 +21,7 @@ use crate::{
     raft::live::View,
     schedule::snapshot::{Cuts, Progress, hold_ms},
     state::{
-        State,
+        ClusterState,
         apply::snapshot::check_begin,
         command::Command,
         outcome::{Applied, Rejected},
@@ -65,7 +65,7 @@ impl Snapshotter {
         Ok(sender)
     }
 
-    pub(crate) fn report(&self, state: &State, reports: &[rpc::SnapshotReport]) {
+    pub(crate) fn report(&self, state: &ClusterState, reports: &[rpc::SnapshotReport]) {
         let mut cuts = lock(&self.cuts);
         for report in reports {
             cuts.report(state, report);
@@ -75,7 +75,7 @@ impl Snapshotter {
 }
 
 /// The id of the finished snapshot that an earlier copy of this request created.
-fn created_by(state: &State, args: &Begin) -> Option<u64> {
+fn created_by(state: &ClusterState, args: &Begin) -> Option<u64> {
     let (key, row) = state.snapshot_named(args.volumes.first()?, &args.name).ok()?;
     let is_ours = args.request != 0 && row.request == args.request;
     (is_ours && !state.snapshots.cuts.contains(&key.id)).then_some(key.id)
@@ -84,7 +84,7 @@ fn created_by(state: &State, args: &Begin) -> Option<u64> {
 /// Whether a cut has a chance to finish. It would hold writes in vain during a failover.
 ///
 /// An unreachable primary passes this check until its segment gets a new epoch.
-fn is_served(state: &State, volume: VolumeId) -> bool {
+fn is_served(state: &ClusterState, volume: VolumeId) -> bool {
     state.segments_of(volume, 0).all(|record| record.is_served() || record.active.is_none())
 }
 

@@ -13,7 +13,7 @@ use crate::{
         trend::{DAY, WINDOW},
     },
     reports::Fleet,
-    state::State,
+    state::ClusterState,
     telemetry::{
         Frame, Telemetry,
         history::{
@@ -92,12 +92,12 @@ async fn step(
     tokio::task::spawn_blocking(publish).await.ok()
 }
 
-fn is_working(state: &State, server: ServerId, device: &str) -> bool {
+fn is_working(state: &ClusterState, server: ServerId, device: &str) -> bool {
     let row = state.servers.get(&server);
     row.is_some_and(|row| row.devices.iter().any(|own| own.name == device && !own.failed))
 }
 
-fn levels(state: &State, frame: &Frame) -> BTreeMap<ServerId, Level> {
+fn levels(state: &ClusterState, frame: &Frame) -> BTreeMap<ServerId, Level> {
     let mut levels = BTreeMap::<_, Level>::new();
     for (&id, server) in &frame.servers {
         for device in server.devices.iter().filter(|device| is_working(state, id, &device.name)) {
@@ -141,7 +141,10 @@ async fn restore(
 }
 
 /// Sums the series of devices by time and server.
-fn by_time(state: &State, devices: Vec<history::Series>) -> BTreeMap<u64, BTreeMap<ServerId, f64>> {
+fn by_time(
+    state: &ClusterState,
+    devices: Vec<history::Series>,
+) -> BTreeMap<u64, BTreeMap<ServerId, f64>> {
     let ids: BTreeMap<_, _> = state.servers.iter().map(|(&id, _)| (id.to_string(), id)).collect();
     let mut sums = BTreeMap::<u64, BTreeMap<_, _>>::new();
     for history::Series { labels, points } in devices {

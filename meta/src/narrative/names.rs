@@ -6,18 +6,18 @@ use tidewater_proto::ids::VolumeId;
 
 use super::phrases;
 use crate::state::{
-    State,
+    ClusterState,
     rows::{EventKind, EventRow},
 };
 
 /// The names of existing volumes, and of the purged ones that the audit trail mentions.
 pub(crate) struct VolumeNames<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     purged: BTreeMap<&'a str, &'a str>,
 }
 
 impl<'a> VolumeNames<'a> {
-    pub(crate) fn new(state: &'a State) -> Self {
+    pub(crate) fn new(state: &'a ClusterState) -> Self {
         // A purge is a volume's last event, so it stays in the trail for as long as any other.
         let purges = state.events.values().filter(|row| row.kind == EventKind::VolumePurged);
         let purged = purges.filter_map(|row| Some((row.detail.split_once(',')?.0, &*row.subject)));

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use tidewater_predict::{
-    balancer::{Policy, Proposal, defaults},
+    balancer::{Proposal, RoundLimits, defaults},
     forecast::Model,
     planner::{self, Explanation},
 };
@@ -23,7 +23,7 @@ use super::{
 use crate::{
     schedule::migration::request::{self, Destination, Request},
     state::{
-        State,
+        ClusterState,
         apply::predict::{ACTOR, PENDING_MAX},
         migration::{MigrationRow, Phase, Reason, Spec, placement_of},
         predict::{DecisionRow, Op, Recommendation, SegmentMove, is_same_set},
@@ -67,13 +67,13 @@ impl Evidence {
 }
 
 /// The migrations that have copied data, newest first.
-pub(super) fn finished_copies(state: &State) -> impl Iterator<Item = &MigrationRow> {
+pub(super) fn finished_copies(state: &ClusterState) -> impl Iterator<Item = &MigrationRow> {
     let ended = state.migrations.history.iter().rev().map(|(_, row)| row);
     ended.filter(|row| row.phase == Phase::Done && row.bytes > 0)
 }
 
 /// The copy rate in bytes per second and the fixed seconds of a migration, from those that finished recently.
-pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
+pub(crate) fn migration_speed(state: &ClusterState) -> (f64, f64) {
     // The default rate weighs as much as one second of copying.
     let mut bytes = defaults::COPY_BYTES_PER_SECOND;
     let mut seconds = 1.0;
@@ -97,16 +97,16 @@ pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
 }
 
 /// Whether the state accepts decisions.
-pub(super) fn is_possible(state: &State) -> bool {
+pub(super) fn is_possible(state: &ClusterState) -> bool {
     state.feature_level() >= SEGMENT_PLANNING && state.restoring().is_none()
 }
 
-pub(super) fn policy(state: &State, wall_ms: u64) -> Policy {
+pub(super) fn policy(state: &ClusterState, wall_ms: u64) -> RoundLimits {
     let (bytes_per_second, overhead_seconds) = migration_speed(state);
     let may_run = defaults::MIGRATIONS.saturating_sub(state.migrations.running.len());
     let may_wait = PENDING_MAX.saturating_sub(state.pending_decisions().count());
     let handovers = defaults::HANDOVERS.min(state.handovers_left(wall_ms) as usize);
-    Policy {
+    RoundLimits {
         bytes_per_second,
         probation_seconds: state.predict_settings().probation_ms as f64 / 1e3 + overhead_seconds,
         budget_bytes: state.budget_left(wall_ms),
@@ -209,7 +209,11 @@ impl Occasion<'_> {
 }
 
 /// The migration that carries out a recommendation. It leaves out the segments whose members have changed since.
-pub(crate) fn request(state: &State, recommendation: &Recommendation, actor: &str) -> Request {
+pub(crate) fn request(
+    state: &ClusterState,
+    recommendation: &Recommendation,
+    actor: &str,
+) -> Request {
     let &Recommendation { volume, reason, ref targets, ref moves, bytes, .. } = recommendation;
     let is_current = |planned: &&SegmentMove| {
         let record = state.segment(SegmentId { volume, index: planned.index });

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Arrival, Freedom, Policy, Proposal, SUSTAIN, Timeline, is_nearer},
+    balancer::{self, Arrival, Freedom, Proposal, RoundLimits, SUSTAIN, Timeline, is_nearer},
     planner::Hold,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
@@ -26,7 +26,7 @@ use crate::{
         readers::{Location, Reader},
     },
     state::{
-        State,
+        ClusterState,
         apply::predict::PENDING_MAX,
         migration::Reason,
         predict::{HANDOVERS_BURST, Mode, Op, Status, elapsed_ms},
@@ -58,7 +58,7 @@ pub(super) struct Followed {
 pub(super) fn plan(
     sources: &Sources<'_>,
     input: &Input,
-    (timeline, policy): (&Timeline, &Policy),
+    (timeline, policy): (&Timeline, &RoundLimits),
     earlier: &[Proposal],
     wanted: impl Fn(Arrival) -> bool,
 ) -> Followed {
@@ -125,16 +125,16 @@ fn hold(input: &Input, index: usize, reader: &Reader) -> Option<Hold> {
 }
 
 /// Keeps half of the handovers, like a part of the other limits, for the relief of overload.
-fn unreserved(state: &State, policy: &Policy, wall_ms: u64) -> Policy {
+fn unreserved(state: &ClusterState, policy: &RoundLimits, wall_ms: u64) -> RoundLimits {
     let handovers = state.handovers_left(wall_ms).saturating_sub(HANDOVERS_BURST / 2);
-    Policy {
+    RoundLimits {
         handovers: policy.handovers.min(handovers as usize),
         ..policy.for_proximity(state.predict_settings().budget_bytes_per_day)
     }
 }
 
 /// Returns a test of whether the state would accept a decision that brings a volume nearer.
-fn openness(state: &State, wall_ms: u64) -> impl Fn(VolumeId) -> bool {
+fn openness(state: &ClusterState, wall_ms: u64) -> impl Fn(VolumeId) -> bool {
     let pending: BTreeSet<_> =
         state.pending_decisions().map(|row| row.recommendation.volume).collect();
     move |id| {
@@ -147,7 +147,7 @@ fn openness(state: &State, wall_ms: u64) -> impl Fn(VolumeId) -> bool {
 
 /// Whether the program has stayed in place for long enough to justify a copy for the host `at`.
 fn is_settled(
-    state: &State,
+    state: &ClusterState,
     volume: VolumeId,
     reader: &Reader,
     (arrival, at): (Arrival, &Arc<Location>),
@@ -159,7 +159,7 @@ fn is_settled(
 }
 
 /// The stay grows with each host for which the volume was copied, so copying ends for a program that keeps moving.
-pub(super) fn required_stay_ms(state: &State, relocations: u32) -> u64 {
+pub(super) fn required_stay_ms(state: &ClusterState, relocations: u32) -> u64 {
     let factor = STAY_FACTOR.pow(relocations.min(RELOCATIONS_MAX));
     SUSTAIN as u64 * state.predict_settings().interval_ms * factor
 }
@@ -167,7 +167,7 @@ pub(super) fn required_stay_ms(state: &State, relocations: u32) -> u64 {
 /// By volume: the pairs of segment and server that must stay apart, because a decision against overload or an
 /// operator has moved the segment within the cooldown.
 fn relieved(
-    state: &State,
+    state: &ClusterState,
     input: &Input,
     sources: &Sources<'_>,
 ) -> BTreeMap<VolumeId, BTreeSet<(u32, u32)>> {
@@ -233,7 +233,7 @@ impl Present<'_> {
         // Steady loads fit both timelines, which differ only in the time over which a move must pay.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
         let input = self.input(sources, &brief, None);
-        let handovers = Policy { migrations: 0, ..policy };
+        let handovers = RoundLimits { migrations: 0, ..policy };
         let mut found = plan(sources, &input, (&brief, &handovers), &[], |a| a == Arrival::Holder);
         let earlier: Vec<_> =
             found.proposals.iter().map(|(proposal, _)| proposal.clone()).collect();
@@ -254,7 +254,7 @@ impl Present<'_> {
         reader: &Reader,
     ) -> Result<Targets, Hold> {
         let usual = decide::policy(&sources.live.read().state, sources.wall_ms);
-        let policy = Policy {
+        let policy = RoundLimits {
             budget_bytes: u64::MAX,
             migrations: 1,
             handovers: HANDOVERS_BURST as usize,
@@ -292,7 +292,7 @@ impl Present<'_> {
     }
 
     /// Whether a segment that is being read has a nearer member, or no local one for an announced host.
-    fn is_read_from_afar(&self, state: &State, id: VolumeId, reader: &Reader) -> bool {
+    fn is_read_from_afar(&self, state: &ClusterState, id: VolumeId, reader: &Reader) -> bool {
         let read = self
             .frames
             .iter()

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     health::load_map::LoadMap,
     state::{
-        State,
+        ClusterState,
         predict::{DAY_MS, Recommendation},
     },
     telemetry::Frame,
@@ -96,7 +96,7 @@ pub(crate) struct Gauges {
 
 impl Gauges {
     /// Takes a frame. `forecast` has the limits that the volumes' SLOs impose.
-    pub(super) fn observe(&mut self, state: &State, frame: &Frame, forecast: &LoadMap) {
+    pub(super) fn observe(&mut self, state: &ClusterState, frame: &Frame, forecast: &LoadMap) {
         let saturated = self.servers.iter().filter(|(_, gauge)| gauge.estimate.is_saturated);
         let usages = usage::of(state, frame, &saturated.map(|(&id, _)| id).collect());
         let running = state.migrations.running.values();

@@ -27,7 +27,7 @@ use crate::{
     raft::live::Live,
     schedule::{fleet, migration::request::usable_bytes, placement::Needs},
     state::{
-        State,
+        ClusterState,
         index::is_settled,
         migration::{Phase, Reason, placement_of},
         predict::{Status, elapsed_ms},
@@ -131,7 +131,11 @@ impl Input {
 }
 
 /// An input with servers only.
-fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gauge>) -> Input {
+fn servers(
+    state: &ClusterState,
+    sources: &Sources<'_>,
+    gauges: &BTreeMap<ServerId, Gauge>,
+) -> Input {
     let detector = sources.detector;
     let now = sources.now;
     let candidates = fleet::candidates(state, detector, now).into_iter();
@@ -180,7 +184,7 @@ fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gau
 }
 
 /// The segments whose primary was handed over too recently to move again.
-fn cooling_down(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
+fn cooling_down(state: &ClusterState, wall_ms: u64) -> BTreeSet<SegmentId> {
     let frame_ms = state.telemetry_interval_ms();
     let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
     for (_, row) in state.predict.decisions.iter() {
@@ -212,7 +216,12 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn add_volume(&mut self, state: &State, row: &VolumeRow, activity: Option<Activity<'_>>) {
+    fn add_volume(
+        &mut self,
+        state: &ClusterState,
+        row: &VolumeRow,
+        activity: Option<Activity<'_>>,
+    ) {
         let Some(segments) = self.segments(state, row).filter(|all| !all.is_empty()) else {
             return;
         };
@@ -244,7 +253,7 @@ impl Builder<'_> {
         self.input.cluster.volumes.push(volume);
     }
 
-    fn freedom(&self, state: &State, id: VolumeId) -> Freedom {
+    fn freedom(&self, state: &ClusterState, id: VolumeId) -> Freedom {
         let wall_ms = self.sources.wall_ms;
         if self.pending.contains(&id) {
             Freedom::Pending
@@ -262,7 +271,7 @@ impl Builder<'_> {
     }
 
     /// The volume's segments without their load, or `None` if one is on a server that has just registered.
-    fn segments(&self, state: &State, row: &VolumeRow) -> Option<Vec<Segment>> {
+    fn segments(&self, state: &ClusterState, row: &VolumeRow) -> Option<Vec<Segment>> {
         let migration = state.migrations.running.get(&row.id);
         let is_advancing = migration.is_some_and(|migration| migration.phase != Phase::RollingBack);
         let mut segments = Vec::with_capacity(state.index.placed(row.id) as usize);

@@ -13,7 +13,7 @@ use super::{decide::Evidence, gauges::Gauges, usage::requests_at};
 use crate::{
     health::readers::{Reader, Readers},
     state::{
-        State,
+        ClusterState,
         migration::{Phase, Reason, is_kept, member_on, placement_of},
         predict::{DecisionRow, Op, Recommendation, SegmentMove, Status},
         rows::ServerRow,
@@ -66,7 +66,7 @@ pub(super) struct Ledger(BTreeMap<u64, Entry>);
 
 /// The utilisation that each server would have in addition if these segments were on their former servers.
 pub(super) fn load_if_undone<'a>(
-    state: &State,
+    state: &ClusterState,
     frame: &Frame,
     gauges: &Gauges,
     origins: impl Iterator<Item = (SegmentId, &'a [ServerId])>,
@@ -91,7 +91,7 @@ pub(super) fn load_if_undone<'a>(
 
 /// The time per second that the volume's present reader would spend on longer round trips without the decision.
 fn waiting_if_undone(
-    state: &State,
+    state: &ClusterState,
     frame: &Frame,
     readers: &Readers,
     decision: &Recommendation,
@@ -117,7 +117,7 @@ fn is_outdated(decision: &Recommendation, readers: &Readers) -> bool {
 
 /// Whether a replica that the decision leaves in place has failed or must leave its server. The resulting rollback is
 /// no evidence against the decision.
-fn has_lost_kept_replica(state: &State, decision: &Recommendation) -> bool {
+fn has_lost_kept_replica(state: &ClusterState, decision: &Recommendation) -> bool {
     decision.moves.iter().any(|done| {
         let record = state.segment(SegmentId { volume: decision.volume, index: done.index });
         let is_lost = |&server: &ServerId| {
@@ -132,7 +132,7 @@ impl Entry {
     fn record(
         &mut self,
         row: &DecisionRow,
-        state: &State,
+        state: &ClusterState,
         frame: &Frame,
         gauges: &Gauges,
         readers: &Readers,
@@ -189,7 +189,7 @@ impl Ledger {
     /// Starts following new decisions, drops settled ones, and records the frame for the rest.
     pub(super) fn record(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         frame: &Frame,
         gauges: &Gauges,
         readers: &Readers,
@@ -209,7 +209,12 @@ impl Ledger {
     }
 
     /// The commands that settle the decisions whose promised steps and migration are over.
-    pub(super) fn settlements(&self, state: &State, time_ms: u64, readers: &Readers) -> Vec<Op> {
+    pub(super) fn settlements(
+        &self,
+        state: &ClusterState,
+        time_ms: u64,
+        readers: &Readers,
+    ) -> Vec<Op> {
         let settle = |(&id, entry): (&u64, &Entry)| {
             let row = state.predict.decisions.get(&id)?;
             let promise = &entry.evidence.explanation;

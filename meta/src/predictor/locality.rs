@@ -11,7 +11,7 @@ use super::{follow::required_stay_ms, usage::segments_of};
 use crate::{
     health::readers::{Location, Reader},
     state::{
-        State,
+        ClusterState,
         predict::{Mode, elapsed_ms},
     },
     telemetry::Frame,
@@ -35,7 +35,7 @@ pub(crate) enum Progress {
 
 /// The inputs of the explanation.
 pub(crate) struct Situation<'a> {
-    pub(crate) state: &'a State,
+    pub(crate) state: &'a ClusterState,
     pub(crate) volume: VolumeId,
     pub(crate) reader: &'a Reader,
     pub(crate) frame: &'a Frame,
@@ -46,7 +46,7 @@ pub(crate) struct Situation<'a> {
 }
 
 /// The number of segments that `host` reads from afar, once a running migration has ended.
-pub(crate) fn far_segments(state: &State, volume: VolumeId, host: &Location) -> usize {
+pub(crate) fn far_segments(state: &ClusterState, volume: VolumeId, host: &Location) -> usize {
     let primaries = state.segments_of(volume, 0).map(|record| {
         let intent = state.migrations.intent(record.segment);
         intent.map_or(record.primary_member().server, |intent| intent.target[0])

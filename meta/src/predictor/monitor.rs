@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Outlook, Policy, Timeline},
+    balancer::{self, Outlook, RoundLimits, Timeline},
     planner::Hold,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
@@ -117,7 +117,7 @@ impl Monitor {
                 reaction.commands.extend(tally);
             }
             let acts = decides && state.predict_settings().mode != Mode::Off;
-            acts.then(|| Policy { migrations: 0, ..decide::policy(state, sources.wall_ms) })
+            acts.then(|| RoundLimits { migrations: 0, ..decide::policy(state, sources.wall_ms) })
         };
         let sustain_ms = (2 * frame.interval_ms).min(SUSTAIN_MS.max(frame.interval_ms));
         let is_overloaded = |gauge: &Gauge| gauge.overloaded_ms >= sustain_ms;

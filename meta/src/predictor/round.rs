@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use tidewater_predict::{
-    balancer::{self, Plan, Timeline, Troughs},
+    balancer::{self, BalancingPlan, Timeline, Troughs},
     planner::Hold,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     input: Input,
-    plan: Plan,
+    plan: BalancingPlan,
     followed: Followed,
     timeline: Option<Timeline>,
     /// The period for which placements were chosen.
@@ -74,7 +74,7 @@ impl Round {
             (plan, followed)
         } else {
             let servers = balancer::outlook(&input.cluster, &timeline);
-            (Plan { servers, ..Plan::default() }, Followed::default())
+            (BalancingPlan { servers, ..BalancingPlan::default() }, Followed::default())
         };
         let period_ms = timeline.period().map(|steps| steps as u64 * models.interval_ms);
         let troughs = input.servers.iter().zip(balancer::troughs(&input.cluster, &timeline));

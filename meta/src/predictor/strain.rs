@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{gauges::Gauges, usage};
-use crate::{state::State, telemetry::Frame};
+use crate::{state::ClusterState, telemetry::Frame};
 
 /// A condition is reported once it has held for this long.
 const SUSTAIN_MS: u64 = 30_000;
@@ -56,7 +56,7 @@ pub(super) struct Strain {
 
 impl Strain {
     /// Takes a frame that `gauges` have already seen.
-    pub(super) fn observe(&mut self, state: &State, frame: &Frame, gauges: &Gauges) {
+    pub(super) fn observe(&mut self, state: &ClusterState, frame: &Frame, gauges: &Gauges) {
         let is_saturated = |id| gauges.servers.get(id).is_some_and(|g| g.estimate.is_saturated);
         let saturated = gauges.servers.iter().filter_map(|(&id, gauge)| {
             let requests = gauge.usage.requests.reads + gauge.usage.requests.writes;
@@ -93,7 +93,7 @@ let bytes = rates.bytes();
         self.servers.raised().map(|(id, message)| (id.to_string(), message)).collect()
     }
 
-    pub(super) fn violated(&self, state: &State) -> Vec<(String, String)> {
+    pub(super) fn violated(&self, state: &ClusterState) -> Vec<(String, String)> {
         let raised = self.volumes.raised().filter(|(id, _)| state.slo_of(**id).is_some());
         raised.filter_map(|(id, text)| Some((state.volumes.get(id)?.name.clone(), text))).collect()
     }

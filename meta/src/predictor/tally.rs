@@ -9,7 +9,7 @@ use super::{gauges::Gauges, ledger::load_if_undone};
 use crate::{
     health::load_map::LoadMap,
     state::{
-        State,
+        ClusterState,
         predict::{DAY_MS, Day, Op, Status},
     },
     telemetry::Frame,
@@ -38,7 +38,7 @@ impl Tally {
     /// Counts a frame, and returns the command that logs the counts if one is due.
     pub(super) fn record(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         frame: &Frame,
         gauges: &Gauges,
         forecast: &LoadMap,
@@ -73,7 +73,7 @@ impl Tally {
         Some(std::mem::take(&mut self.unlogged)).filter(|day| *day != Day::default()).map(Op::Tally)
     }
 
-    fn refresh_origins(&mut self, state: &State) {
+    fn refresh_origins(&mut self, state: &ClusterState) {
         let decisions = &state.predict.decisions;
         if std::mem::replace(&mut self.decisions_hash, decisions.hash()) == self.decisions_hash {
             return;

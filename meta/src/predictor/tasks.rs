@@ -29,7 +29,7 @@ use crate::{
     diagnosis::{Finding, Warnings},
     health::{load_map::LoadMap, readers::Observations},
     reports::Fleet,
-    state::{State, command::Command, predict::Op, rows::Topology},
+    state::{ClusterState, command::Command, predict::Op, rows::Topology},
     sync::lock,
     telemetry::{
         Estimates, Frame, Telemetry,
@@ -50,7 +50,7 @@ const PURSUIT_MS: u64 = 10_000;
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the location of each supervised volume's standby, as known in the given term of leadership.
-type Standbys = dyn Fn(&State, u64) -> BTreeMap<VolumeId, Topology> + Send + Sync;
+type Standbys = dyn Fn(&ClusterState, u64) -> BTreeMap<VolumeId, Topology> + Send + Sync;
 
 /// The inputs and outputs of the two loops, which they share with their blocking threads.
 pub(crate) struct Loops {

@@ -7,7 +7,7 @@ use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
 use super::capacity::Requests;
 use crate::{
-    state::{State, migration::placement_of, slo::Slo},
+    state::{ClusterState, migration::placement_of, slo::Slo},
     telemetry::{Frame, Rates, ServerLoad},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn segments_of(
 
 /// The usage of every registered server under the present placement. `saturated` lists those that hold clients back.
 pub(super) fn of(
-    state: &State,
+    state: &ClusterState,
     frame: &Frame,
     saturated: &BTreeSet<ServerId>,
 ) -> BTreeMap<ServerId, Usage> {

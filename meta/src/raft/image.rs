@@ -29,7 +29,7 @@ use super::{
     store::{Store, StoreError},
 };
 use crate::state::{
-    State,
+    ClusterState,
     rows::{ClusterRow, Counters, LevelRow, ServerRow, Topology, VolumeRow},
     table::Single,
 };
@@ -163,8 +163,8 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
 }
 
 /// Builds the cluster state and the volume list from the recovered replicas.
-fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
-    let mut state = State::default();
+fn table(remains: &Remains) -> (ClusterState, Vec<VolumeLeft>) {
+    let mut state = ClusterState::default();
     let cluster = ClusterRow {
         uuid: remains.cluster.clone(),
         segment_bytes: remains.segment_bytes,
@@ -448,7 +448,7 @@ mod tests {
         remains.servers.retain(|id, _| id.0 == 1);
         let rows = table(&remains).0.drain_changes();
         let rows = rows.iter().filter_map(|(key, row)| Some((key, row.as_ref()?)));
-        let state = State::load(rows).expect("as written");
+        let state = ClusterState::load(rows).expect("as written");
         let mut world = World { state, revision: LAST_ENTRY };
         begin(&mut world.state, 1, 0);
         world.run(Command::RegisterServer(register(1, 5))).expect("known by its directory");

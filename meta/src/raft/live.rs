@@ -11,12 +11,12 @@ use super::{
     hash_history::HashHistory,
     subscribers::{Subscribers, Topic},
 };
-use crate::state::{State, Touched, table::Change};
+use crate::state::{ClusterState, Touched, table::Change};
 
 /// State at one log index.
 #[derive(Default)]
 pub(crate) struct View {
-    pub(crate) state: State,
+    pub(crate) state: ClusterState,
     pub(crate) feed: Feed,
     pub(crate) hashes: HashHistory,
     pub(crate) applied: Option<LogId>,

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     state::{
-        State,
+        ClusterState,
         apply::apply,
         outcome::{Applied, Outcome},
     },
@@ -62,7 +62,7 @@ fn load(store: &Store) -> Result<View, StoreError> {
         .db()
         .iterator_cf(store.state(), IteratorMode::Start)
         .collect::<Result<Vec<_>, _>>()?;
-    let state = State::load(rows).map_err(|bad| StoreError::Malformed { key: bad.key })?;
+    let state = ClusterState::load(rows).map_err(|bad| StoreError::Malformed { key: bad.key })?;
     let applied: Option<LogId> = store.meta(KEY_APPLIED)?;
     let membership = store.meta(KEY_MEMBERSHIP)?.unwrap_or_default();
     let feed = Feed::starting_after(Revision(applied.map_or(0, |log_id| log_id.index)));
@@ -190,7 +190,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let rows = self.store.disk().run_bulk(|| read_checkpoint(snapshot.path()))?;
-        let state = State::load(rows.iter().map(|(key, row)| (key, row)))
+        let state = ClusterState::load(rows.iter().map(|(key, row)| (key, row)))
             .map_err(|bad| StoreError::Malformed { key: bad.key })?;
         // Store the snapshot before replacing the rows: the log will be purged up to `meta`, and lagging
         // peers then need this snapshot. Any preceding log truncation must be durable first.

@@ -17,7 +17,7 @@ use crate::{
     config::{ConfigError, MetaConfig},
     environment::{Environment as _, System},
     state::{
-        State,
+        ClusterState,
         apply::restore::{begin, beyond},
     },
 };
@@ -94,7 +94,7 @@ pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Resto
     if meta.last_membership.membership().get_node(&config.node).is_some() {
         return Err(RestoreError::KnownNode { node: config.node });
     }
-    let loaded = State::load(rows.iter().map(|(key, row)| (key, row)));
+    let loaded = ClusterState::load(rows.iter().map(|(key, row)| (key, row)));
     let mut state = loaded.map_err(|bad| StoreError::Malformed { key: bad.key })?;
     let restored = describe(&state).ok_or_else(nothing)?;
     if let Some(configured) = config.cluster.clone().filter(|c| *c != restored.cluster) {
@@ -122,7 +122,7 @@ pub(super) fn numbers_from(now_ms: u64) -> u64 {
     (now_ms / 1_000) << NUMBERS_PER_SECOND
 }
 
-fn describe(state: &State) -> Option<Restored> {
+fn describe(state: &ClusterState) -> Option<Restored> {
     Some(Restored {
         cluster: state.cluster()?.uuid.clone(),
         volumes: state.volumes.len() as u64,

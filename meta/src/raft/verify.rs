@@ -15,7 +15,7 @@ use super::{
     store::{self, StoreError},
     watermark,
 };
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// A problem found in the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +165,7 @@ fn read_state(db: &DB, seen: &mut NodeSeen) -> Result<(), NodeFinding> {
     let rows = db.iterator_cf(store::family(db, store::CF_STATE), IteratorMode::Start);
     let rows = rows.collect::<Result<Vec<_>, _>>().map_err(unreadable)?;
     seen.rows = rows.len() as u64;
-    let state = State::load(rows).map_err(|bad| NodeFinding::Row { key: bad.key })?;
+    let state = ClusterState::load(rows).map_err(|bad| NodeFinding::Row { key: bad.key })?;
     seen.cluster = state.cluster().map(|cluster| cluster.uuid.clone());
     seen.state_hash = format!("{:016x}", state.hash());
     Ok(())

@@ -9,7 +9,7 @@ use crate::{
         detector::{Detector, Liveness, Millis},
         sides::Reach,
     },
-    state::State,
+    state::ClusterState,
 };
 
 /// The servers that one placement asks a volume's clients about.
@@ -17,7 +17,7 @@ const QUESTIONS_MAX: usize = 16;
 
 /// Asks for what a placement needs to know. Returns false while probes or answers are outstanding.
 pub(crate) fn prepare(
-    state: &State,
+    state: &ClusterState,
     detector: &mut Detector,
     volume: VolumeId,
     now: Millis,
@@ -36,7 +36,7 @@ pub(crate) fn prepare(
 
 /// The paths as they concern one volume.
 pub(super) struct Connected<'a> {
-    pub(super) state: &'a State,
+    pub(super) state: &'a ClusterState,
     pub(super) detector: &'a Detector,
     pub(super) volume: VolumeId,
 }

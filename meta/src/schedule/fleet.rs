@@ -13,7 +13,7 @@ use crate::{
     health::{
         detector::{Detector, Heartbeat, Liveness, Millis},
         headroom::Heat,
-        paths::Verdict,
+        paths::PathVerdict,
     },
     schedule::{
         connected::Connected,
@@ -24,7 +24,7 @@ use crate::{
         steering::steer,
     },
     state::{
-        State,
+        ClusterState,
         apply::sets::floor,
         rows::{Device, ServerRow, VolumeRow},
     },
@@ -38,7 +38,7 @@ const CATALOG_BYTES: u64 = 64 << 20;
 
 /// Every registered server, and whether it is alive.
 pub(crate) fn liveness(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
 ) -> BTreeMap<ServerId, Liveness> {
@@ -55,17 +55,17 @@ pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [De
 
 /// Servers eligible for a new replica: not cordoned, dead or isolated, and with a heartbeat in this term. Suspect
 /// servers are included, so that a brief overload does not fail a write for lack of servers.
-pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+pub(crate) fn candidates(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
     among(state, detector, |id| is_usable(detector, id, now))
 }
 
 /// The [`candidates`] for a repair or a drain, which must not count on space that other programs have taken.
-pub(crate) fn spares(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+pub(crate) fn spares(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
     within_file_systems(candidates(state, detector, now), detector)
 }
 
 /// The servers that have ample room for their replicas to grow, even if they are cordoned.
-pub(super) fn with_ample_room(state: &State, detector: &Detector) -> BTreeSet<ServerId> {
+pub(super) fn with_ample_room(state: &ClusterState, detector: &Detector) -> BTreeSet<ServerId> {
     let all = within_file_systems(select(state, detector, |_| true), detector);
     all.into_iter().filter(write_room::is_ample).map(|candidate| candidate.server).collect()
 }
@@ -95,7 +95,7 @@ fn unavailable_bytes(device: &Device, beat: &Heartbeat) -> u64 {
 
 /// Returns the bytes on a device, and the bytes that the server's other devices can take.
 pub(crate) fn drain_space(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     server: ServerId,
     name: &str,
@@ -116,7 +116,7 @@ pub(crate) fn drain_space(
 
 /// Why the drain of a device cannot finish, if it lacks space.
 pub(crate) fn drain_obstacle(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     server: ServerId,
     name: &str,
@@ -134,14 +134,14 @@ fn is_usable(detector: &Detector, server: ServerId, now: Millis) -> bool {
 
 /// The placements that have been decided, but that the state does not show yet.
 pub(super) fn placing<'a>(
-    state: &'a State,
+    state: &'a ClusterState,
     detector: &'a Detector,
 ) -> impl Iterator<Item = (&'a SegmentId, &'a Vec<ServerId>)> {
     detector.placing.iter().filter(|(segment, _)| state.segment(**segment).is_none())
 }
 
 /// The [`candidates`] for a new segment. They count the placements in flight, and have been reached by a probe.
-fn candidates_to_place(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+fn candidates_to_place(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
     let mut usable = candidates(state, detector, now);
     usable.retain(|candidate| !detector.paths.is_unprobed(candidate.server));
     for (_, servers) in placing(state, detector) {
@@ -154,17 +154,21 @@ fn candidates_to_place(state: &State, detector: &Detector, now: Millis) -> Vec<C
 }
 
 /// The servers that would be [`candidates`] if all were up.
-pub(crate) fn if_all_were_up(state: &State, detector: &Detector) -> Vec<Candidate> {
+pub(crate) fn if_all_were_up(state: &ClusterState, detector: &Detector) -> Vec<Candidate> {
     among(state, detector, |_| true)
 }
 
 /// Builds a candidate for each uncordoned server that satisfies `is_up`. Failed devices add no capacity.
-fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -> Vec<Candidate> {
+fn among(
+    state: &ClusterState,
+    detector: &Detector,
+    is_up: impl Fn(ServerId) -> bool,
+) -> Vec<Candidate> {
     select(state, detector, |row| !row.cordoned && is_up(row.id))
 }
 
 pub(super) fn select(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     keep: impl Fn(&ServerRow) -> bool,
 ) -> Vec<Candidate> {
@@ -210,7 +214,7 @@ pub(crate) enum Unplaced {
 /// Chooses servers for a new segment. With `full`, all `replicas` are required. Otherwise the set may be as
 /// small as its floor, and suspect servers are excluded because such a set cannot lose a member.
 pub(crate) fn place(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     segment: SegmentId,
@@ -247,7 +251,7 @@ pub(crate) fn place(
 /// be served without it, or be at its floor with no replacement about to join. Nor may a base need the
 /// server's fragment while a rebuild is about to restore another.
 pub(crate) fn can_do_without(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     server: ServerId,
@@ -292,7 +296,7 @@ pub(crate) fn note_silence(
 /// A member that keeps sending heartbeats is removed only once probes have shown that the network is not at fault.
 /// Otherwise the primary may be the one that has to go, which repair decides. Without probes, [`partition::judge`] does.
 pub(crate) fn judge(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     record: &SegmentRecord,
@@ -311,7 +315,7 @@ pub(crate) fn judge(
         Liveness::Leaving | Liveness::Dead { .. } => false,
     });
     let verdict = alive.map(|member| detector.paths.verdict(primary, member.server, now));
-    if verdict == Some(Verdict::Doubtful) {
+    if verdict == Some(PathVerdict::Doubtful) {
         return None;
     }
     let hears = |server| {
@@ -324,7 +328,7 @@ pub(crate) fn judge(
 
 /// Like [`place`], but a new segment follows its volume's last migration if that destination can take it.
 pub(crate) fn place_for(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     volume: &VolumeRow,
@@ -349,7 +353,7 @@ pub(crate) fn place_for(
 /// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy
 /// matters more than a drain that cannot finish anyway.
 fn place_despite_drain(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     replicas: u8,

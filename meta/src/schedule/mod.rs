@@ -41,7 +41,7 @@ use crate::{
         slowness::{Edge, Slowness},
     },
     state::{
-        State,
+        ClusterState,
         apply::{attachments::is_fenced, restore::missing},
         command::{AddLearner, ChangeSet, Command, LearnerSource, REPAIR, UpdateServer},
         rows::Tier,
@@ -94,7 +94,7 @@ impl Planner {
     }
 
     /// The subjects and messages of `NODE_NOT_REJOINING`.
-    pub(crate) fn not_rejoining(&self, state: &State) -> Vec<(String, String)> {
+    pub(crate) fn not_rejoining(&self, state: &ClusterState) -> Vec<(String, String)> {
         self.repair.failed_rejoins().findings(state)
     }
 
@@ -149,7 +149,7 @@ impl Planner {
 }
 
 /// Marks attachments as ready once every primary has acknowledged their token.
-fn ready_attachments(state: &State) -> Vec<Command> {
+fn ready_attachments(state: &ClusterState) -> Vec<Command> {
     let fencing = state.index.fencing.iter().filter_map(|session| state.attachments.get(session));
     fencing
         .filter(|a| is_fenced(state, a.volume, a.token))
@@ -158,7 +158,7 @@ fn ready_attachments(state: &State) -> Vec<Command> {
 }
 
 /// The load that `command` assigns to a server, if any.
-fn transfer_of(state: &State, command: &Command) -> Option<Transfer> {
+fn transfer_of(state: &ClusterState, command: &Command) -> Option<Transfer> {
     match *command {
         Command::ChangeSet(ChangeSet {
             segment,

@@ -12,7 +12,7 @@ use tidewater_proto::{ids::ServerId, units::counted};
 use crate::{
     health::{headroom::Heat, space::reserve_bytes},
     state::{
-        State,
+        ClusterState,
         domains::{has_several_hosts, shared_domains},
         index::ReplicaCount,
         rows::Topology,
@@ -160,7 +160,7 @@ pub(crate) struct Needs {
 
 impl Needs {
     /// The requirements in this cluster.
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn of(state: &ClusterState) -> Self {
         let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
         Self {
             bytes: segment_bytes.min(COPY_BYTES_MIN),

@@ -8,14 +8,14 @@ use tidewater_proto::ids::{ReplicaId, SegmentId, VolumeId};
 use crate::{
     health::detector::{Detector, Millis},
     schedule::{Planner, Timeouts, World, fleet, pauses::Pauses},
-    state::{State, apply::batch, command::Command, size::Sizes},
+    state::{ClusterState, apply::batch, command::Command, size::Sizes},
 };
 
 /// Returns the commands to propose now. Releases the detector before planning, so that heartbeats are not
 /// blocked.
 pub(crate) fn plan(
     planner: &mut Planner,
-    state: &State,
+    state: &ClusterState,
     mut detector: impl DerefMut<Target = Detector>,
     now: Millis,
     timeouts: Timeouts,
@@ -103,7 +103,12 @@ pub(crate) fn plan(
     batch::pack(state, planner.plan(&world))
 }
 
-fn time_pauses(planner: &mut Planner, state: &State, detector: &Detector, now: Millis) -> Pauses {
+fn time_pauses(
+    planner: &mut Planner,
+    state: &ClusterState,
+    detector: &Detector,
+    now: Millis,
+) -> Pauses {
     let live = state.servers.keys().filter(|&&id| !detector.judge(id, now).is_dead());
     let paused = live.flat_map(|&server| {
         let replicas =

@@ -39,7 +39,7 @@ use crate::{
     },
     schedule::fleet,
     state::{
-        State,
+        ClusterState,
         domains::shared_domains,
         index::is_settled,
         migration::{Reason, Spec, member_on, placement_of},
@@ -77,7 +77,11 @@ struct Server<'a> {
 }
 
 /// The locations of the members other than the one on `server`.
-fn peers<'a>(state: &'a State, record: &SegmentRecord, server: ServerId) -> Vec<&'a Topology> {
+fn peers<'a>(
+    state: &'a ClusterState,
+    record: &SegmentRecord,
+    server: ServerId,
+) -> Vec<&'a Topology> {
     let others = record.members.iter().filter(|member| member.server != server);
     others.filter_map(|member| state.servers.get(&member.server)).map(|row| &row.topology).collect()
 }
@@ -110,7 +114,7 @@ fn replaced(record: &SegmentRecord, from: ServerId, to: ServerId) -> Vec<ServerI
 
 /// The next rebalancing migration, if one would help.
 pub(crate) fn plan(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     goal: Goal,
@@ -133,7 +137,7 @@ pub(crate) fn plan(
 }
 
 /// The size of the replicas that repair is building, by server.
-fn rebuilding_bytes(state: &State, sizes: Sizes<'_>) -> BTreeMap<ServerId, u64> {
+fn rebuilding_bytes(state: &ClusterState, sizes: Sizes<'_>) -> BTreeMap<ServerId, u64> {
     let mut bytes = BTreeMap::new();
     let unsettled =
         state.index.unsettled.iter().filter(|id| !state.migrations.intents.contains(id));
@@ -147,7 +151,7 @@ fn rebuilding_bytes(state: &State, sizes: Sizes<'_>) -> BTreeMap<ServerId, u64> 
 
 /// The servers as they will be after the moves planned so far.
 struct Round<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     goal: Goal,
     needs: Needs,
     domains: Domains,
@@ -163,7 +167,7 @@ struct Round<'a> {
 
 impl<'a> Round<'a> {
     fn new(
-        state: &'a State,
+        state: &'a ClusterState,
         detector: &'a Detector,
         now: Millis,
         goal: Goal,
@@ -380,7 +384,7 @@ impl<'a> Round<'a> {
 }
 
 /// A volume name and a message for each volume with two replicas on one host, in a cluster of several hosts.
-pub(crate) fn shared_hosts(state: &State) -> Vec<(String, String)> {
+pub(crate) fn shared_hosts(state: &ClusterState) -> Vec<(String, String)> {
     let hosts: BTreeSet<_> = state.servers.iter().map(|(_, row)| &row.topology.host).collect();
     if hosts.len() == state.servers.len() || !Needs::of(state).own_host {
         return Vec::new();
@@ -407,7 +411,7 @@ pub(crate) fn shared_hosts(state: &State) -> Vec<(String, String)> {
 
 /// A server name and a message for each draining server with replicas that no server can take.
 pub(crate) fn blocked_drains(
-    state: &State,
+    state: &ClusterState,
     candidates: &[Candidate],
     sizes: Sizes<'_>,
 ) -> Vec<(String, String)> {

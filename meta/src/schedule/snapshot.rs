@@ -12,7 +12,7 @@ use tidewater_proto::{
 use crate::{
     health::detector::Millis,
     state::{
-        State,
+        ClusterState,
         command::Command,
         snapshot::{Op, SnapshotKey},
     },
@@ -78,7 +78,7 @@ fn unchanged_since<T: Copy + Eq>(slot: &mut Option<(T, Millis)>, value: T, now: 
 }
 
 impl Cuts {
-    pub(crate) fn report(&mut self, state: &State, report: &rpc::SnapshotReport) {
+    pub(crate) fn report(&mut self, state: &ClusterState, report: &rpc::SnapshotReport) {
         let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
         if !state.snapshots.cuts.contains(&report.cut) || state.segment(segment).is_none() {
             return;
@@ -94,7 +94,7 @@ impl Cuts {
     }
 
     /// Notes that this node drives the cut `id`, and whether its preparation has advanced.
-    pub(crate) fn observe(&mut self, state: &State, id: u64, now: Millis) {
+    pub(crate) fn observe(&mut self, state: &ClusterState, id: u64, now: Millis) {
         if state.snapshots.cuts.contains(&id) {
             let reports = self.0.entry(id).or_default();
             unchanged_since(&mut reports.advanced, reports.prepared.len(), now);
@@ -104,7 +104,7 @@ impl Cuts {
     /// Judges the cut `id`, whose hold, if any, this node proposed no earlier than `proposed` (INV-SNAP).
     pub(crate) fn progress(
         &self,
-        state: &State,
+        state: &ClusterState,
         id: u64,
         proposed: Millis,
         now: Millis,
@@ -136,7 +136,7 @@ impl Cuts {
     }
 
     /// Forgets the cuts that have ended, and returns the commands that abort those that have lasted too long.
-    pub(crate) fn orphans(&mut self, state: &State, now: Millis) -> Vec<Command> {
+    pub(crate) fn orphans(&mut self, state: &ClusterState, now: Millis) -> Vec<Command> {
         self.0.retain(|id, _| state.snapshots.cuts.contains(id));
         let overdue = state.snapshots.cuts.iter().filter(|&(&id, cut)| {
             let reports = self.0.entry(id).or_default();

@@ -11,7 +11,7 @@ use crate::{
         detector::Detector,
         headroom::{Heat, Part},
     },
-    state::State,
+    state::ClusterState,
 };
 
 /// The number of the volume's segments, around the new one, over which striping is judged.
@@ -22,7 +22,7 @@ const PRIMARIES_PERCENT_MAX: u32 = 40;
 
 /// Sets the heat of `candidates` for the new `segment`. Without `by_load`, clears their present load instead.
 pub(crate) fn steer(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     segment: SegmentId,
     candidates: &mut [Candidate],

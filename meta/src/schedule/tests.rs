@@ -100,7 +100,7 @@ fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
 }
 
 fn world<'a>(
-    state: &'a State,
+    state: &'a ClusterState,
     servers: &'a BTreeMap<ServerId, Liveness>,
     spares: &'a [Candidate],
     now: Millis,
@@ -476,7 +476,7 @@ fn a_learner_on_a_full_server_is_replaced_by_a_spare_after_the_delay() {
     spares.retain(|candidate| candidate.server != ServerId(3));
     spares[2].low = true;
     let mut planner = Planner::default();
-    let mut plan = |state: &State, now| {
+    let mut plan = |state: &ClusterState, now| {
         let spares = spares.as_slice();
         let world = World { low: &low, ..world(state, &servers, spares, now) };
         planner.plan(&world)

@@ -24,7 +24,7 @@ use crate::{
         sides::Sides,
         slowness::{Edge, Limits},
     },
-    state::{State, rows::ServerRow, size::Sizes},
+    state::{ClusterState, rows::ServerRow, size::Sizes},
 };
 
 /// Failure timeouts to wait before continuing without a dead member. Removal by its primary is preferred, because that
@@ -47,7 +47,7 @@ pub(crate) struct Timeouts {
 
 /// The replicated state and server health at one instant.
 pub(crate) struct World<'a> {
-    pub(crate) state: &'a State,
+    pub(crate) state: &'a ClusterState,
     /// Every registered server.
     pub(crate) servers: &'a BTreeMap<ServerId, Liveness>,
     pub(crate) restarts: &'a Restarts,

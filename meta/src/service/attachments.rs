@@ -18,7 +18,7 @@ use crate::{
     raft::live::View,
     reports::Clients,
     state::{
-        State,
+        ClusterState,
         apply::attachments::is_fenced,
         command::Command,
         outcome::{Applied, Rejected},
@@ -136,7 +136,7 @@ async fn await_fencing(
 
 /// Explains a timeout if the attach waits for a segment that has one member. The caller may be a cluster manager that has
 /// just switched that host off.
-fn name_only_replica(state: &State, session: SessionId, limit_ms: u64) -> Option<Failure> {
+fn name_only_replica(state: &ClusterState, session: SessionId, limit_ms: u64) -> Option<Failure> {
     let mut records = state.segments_of(state.attachments.get(&session)?.volume, 0);
     let record = records.find(|record| record.members.len() == 1 && !record.is_active())?;
     let server = state.servers.get(&record.primary_member().server)?;
@@ -147,7 +147,7 @@ fn name_only_replica(state: &State, session: SessionId, limit_ms: u64) -> Option
     Some(Failure::AwaitingOnlyReplica { place, index: record.segment.index, limit_ms })
 }
 
-pub(super) fn reply(state: &State, row: &AttachmentRow) -> Reply<rpc::AttachReply> {
+pub(super) fn reply(state: &ClusterState, row: &AttachmentRow) -> Reply<rpc::AttachReply> {
     let id = row.volume;
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.

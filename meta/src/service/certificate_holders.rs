@@ -14,7 +14,7 @@ use crate::{
     health::{detector::Millis, holders::EXPIRE_AFTER},
     issuer::{IssuerChain, credentials, published},
     reports::Clients,
-    state::State,
+    state::ClusterState,
 };
 
 /// The time in which every process reports to a new leader.
@@ -28,7 +28,7 @@ struct Selection {
 }
 
 impl Selection {
-    fn of(state: &State, request: rpc::RevokeCertificatesRequest) -> Reply<Self> {
+    fn of(state: &ClusterState, request: rpc::RevokeCertificatesRequest) -> Reply<Self> {
         let mut selection = Self { name: request.name, serial: Vec::new(), lines: Vec::new() };
         if !request.serial.is_empty() {
             selection.serial = serial_number(&request.serial);
@@ -87,7 +87,7 @@ pub(super) async fn list_certificate_holders(
 /// The meta nodes and chunkservers with a selected certificate, and the hosts that store one beside their own.
 fn servers(
     consensus: &Consensus,
-    state: &State,
+    state: &ClusterState,
     selection: &Selection,
 ) -> Reply<Vec<CertificateHolder>> {
     let mut hosts = BTreeMap::new();

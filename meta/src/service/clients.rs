@@ -10,7 +10,7 @@ use super::{access, keys, unary_service};
 use crate::{
     consensus::{Consensus, Reply},
     state::{
-        State,
+        ClusterState,
         clients::{Mark, Op, Stage, Update},
         command::Command,
         outcome::Rejected,
@@ -51,7 +51,7 @@ async fn sync_clients(
 }
 
 /// A read-only grant stores no marks, because they could lock the volume's writers out.
-fn accepts_marks(state: &State, name: &str) -> bool {
+fn accepts_marks(state: &ClusterState, name: &str) -> bool {
     let volume = keys::labelled(state, name).map_or(name, |id| state.volume_name(id));
     state.check_level(RELEASE_0_5).is_ok()
         && access::program().is_none_or(|program| program.may_use(volume))
@@ -74,7 +74,7 @@ fn parse(request: rpc::SyncClientsRequest, now_ms: u64) -> Update {
     Update { volume, marks: marks.into_iter().map(parse_mark).collect(), replaced, removed }
 }
 
-fn describe(state: &State, name: &str) -> Vec<rpc::ClientMark> {
+fn describe(state: &ClusterState, name: &str) -> Vec<rpc::ClientMark> {
     let describe_mark = |mark: &Mark| rpc::ClientMark {
         id: mark.id,
         client: mark.client.clone(),

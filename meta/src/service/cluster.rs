@@ -27,7 +27,7 @@ use crate::{
     narrative::VolumeNames,
     raft::TypeConfig,
     state::{
-        State,
+        ClusterState,
         apply::restore::awaited,
         command::{Command, InitCluster},
         outcome::Rejected,
@@ -96,7 +96,7 @@ pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
     }
 }
 
-fn restore_status(state: &State, row: &RestoreRow) -> rpc::RestoreStatus {
+fn restore_status(state: &ClusterState, row: &RestoreRow) -> rpc::RestoreStatus {
     rpc::RestoreStatus {
         servers: row.servers,
         keys_damaged: row.are_keys_damaged(),

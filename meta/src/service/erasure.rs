@@ -1,7 +1,7 @@
 //! The `Erasure` gRPC service.
 
 use tidewater_proto::{
-    erasure::{CodingReport, Policy, Report},
+    erasure::{CodingPolicy, CodingReport, Report},
     ids::ServerId,
     rpc::{self, erasure_server},
 };
@@ -92,7 +92,7 @@ async fn set_erasure_policy(
     jobs: &Jobs,
     rpc::SetErasurePolicyRequest { volume, policy }: rpc::SetErasurePolicyRequest,
 ) -> Reply<rpc::CodingStatus> {
-    let policy = policy.map(Policy::try_from).transpose();
+    let policy = policy.map(CodingPolicy::try_from).transpose();
     let policy = policy.map_err(|error| Rejected::invalid(error.to_string()))?;
     change(consensus, telemetry, jobs, &volume, Op::SetPolicy { volume: volume.clone(), policy })
         .await

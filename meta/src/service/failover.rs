@@ -15,10 +15,10 @@ use crate::{
     raft::live::View,
     schedule::failover::{Decision, Report},
     state::{
-        State,
+        ClusterState,
         apply::failover::named,
         command::Command,
-        failover::{Agent, Definition, Op, Phase, Policy, Supervised, Transition},
+        failover::{Agent, Definition, FailoverPolicy, Op, Phase, Supervised, Transition},
         outcome::Rejected,
     },
 };
@@ -39,8 +39,9 @@ async fn apply_program(
     failover: &Failover,
     spec: rpc::ProgramSpec,
 ) -> Reply<rpc::SupervisedProgram> {
-    let (default, or) = (Policy::default(), |ms, default| if ms == 0 { default } else { ms });
-    let policy = Policy {
+    let (default, or) =
+        (FailoverPolicy::default(), |ms, default| if ms == 0 { default } else { ms });
+    let policy = FailoverPolicy {
         dead_after_ms: or(spec.dead_after_ms, default.dead_after_ms),
         stop_timeout_ms: or(spec.stop_timeout_ms, default.stop_timeout_ms),
         max_failovers: spec.max_failovers.unwrap_or(default.max_failovers),
@@ -206,7 +207,7 @@ fn phase(phase: Phase) -> ProgramPhase {
     }
 }
 
-fn spec(state: &State, name: &str, row: &Supervised) -> rpc::ProgramSpec {
+fn spec(state: &ClusterState, name: &str, row: &Supervised) -> rpc::ProgramSpec {
     let volumes = row.volumes.iter().filter_map(|id| state.volumes.get(id));
     rpc::ProgramSpec {
         name: name.to_owned(),

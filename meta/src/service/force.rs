@@ -22,7 +22,7 @@ use crate::{
     health::detector::Liveness,
     leader::jobs::await_heartbeats,
     reports::Fleet,
-    state::{State, command::Command, outcome::Rejected},
+    state::{ClusterState, command::Command, outcome::Rejected},
 };
 
 /// How long a force request waits for the segment to activate. Well below the client's RPC timeout.
@@ -39,7 +39,7 @@ unary_service! {
     force_segments(consensus, fleet; ForceSegmentsRequest) -> ForceSegmentsReply;
 }
 
-fn servers(state: &State, consensus: &Consensus, fleet: &Fleet) -> Servers {
+fn servers(state: &ClusterState, consensus: &Consensus, fleet: &Fleet) -> Servers {
     let now = consensus.now();
     let detector = fleet.detector();
     let liveness = state.servers.iter().map(|(&id, _)| (id, detector.judge(id, now)));
@@ -56,7 +56,7 @@ fn case<'a>(record: &'a SegmentRecord, servers: &'a Servers, fleet: &Fleet) -> C
 }
 
 fn outcome(
-    state: &State,
+    state: &ClusterState,
     record: &SegmentRecord,
     keep_server: u64,
     decision: &Reply<Decision>,
@@ -125,7 +125,7 @@ async fn plan_force(
 }
 
 fn check_selection(
-    state: &State,
+    state: &ClusterState,
     servers: &Servers,
     volume: VolumeId,
     lost_server: Option<ServerId>,

@@ -8,9 +8,9 @@ use tidewater_proto::{
     tls::{self, Mode},
 };
 
-use crate::{health::detector::Millis, leader::failover::Failover, state::State};
+use crate::{health::detector::Millis, leader::failover::Failover, state::ClusterState};
 
-pub(super) fn access(state: &State) -> GateAccess {
+pub(super) fn access(state: &ClusterState) -> GateAccess {
     if state.feature_level() < RELEASE_0_5 {
         return GateAccess::Upgrading;
     }
@@ -23,7 +23,7 @@ pub(super) fn access(state: &State) -> GateAccess {
 
 /// The running agents of an earlier release, and the redirectors that the other agents' gates have reported.
 pub(super) fn outdated(
-    state: &State,
+    state: &ClusterState,
     failover: &Failover,
     term: u64,
     now: Millis,

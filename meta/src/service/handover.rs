@@ -12,7 +12,7 @@ use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::{handover, snapshot::Snapshotter},
     state::{
-        State,
+        ClusterState,
         command::Command,
         handover::{Op, Stage},
         outcome::{Applied, Rejected},
@@ -31,7 +31,7 @@ const WAIT: Duration = Duration::from_secs(2);
 async fn wait(
     consensus: &Consensus,
     limit: Duration,
-    is_reached: impl Fn(&State) -> bool,
+    is_reached: impl Fn(&ClusterState) -> bool,
 ) -> Reply<()> {
     match consensus
         .wait_until(limit, "a handover", move |view| is_reached(&view.state).then_some(()))
@@ -49,7 +49,7 @@ async fn await_attachment(
     limit: Duration,
     is_reached: impl Fn(rpc::Attachment) -> bool,
 ) -> Reply<rpc::Attachment> {
-    let get = move |state: &State| {
+    let get = move |state: &ClusterState| {
         state.attachments.get(&session).map(|row| wire::attachment(state, row))
     };
     wait(consensus, limit, move |state| get(state).is_none_or(&is_reached)).await?;
@@ -62,7 +62,7 @@ pub(super) async fn announce_handover(
 ) -> Reply<rpc::AnnounceHandoverReply> {
     consensus.linearized().await?;
     // A gateway needs a moment to notice that the previous migration has ended.
-    let is_settled = |state: &State| {
+    let is_settled = |state: &ClusterState| {
         state.volume_named(&volume).is_none_or(|row| state.incoming(row.id).is_none())
     };
     wait(consensus, WAIT, is_settled).await?;
@@ -98,7 +98,7 @@ pub(super) async fn claim_lock(
     request: rpc::AttachmentRequest,
 ) -> Reply<rpc::Attachment> {
     let session = SessionId(request.session);
-    let is_pending = move |state: &State| {
+    let is_pending = move |state: &ClusterState| {
         let destination = state.attachments.get(&session).filter(|row| row.is_incoming());
         let handover = destination.and_then(|row| state.handover(row.volume));
         handover.is_some_and(|handover| handover.stage != Stage::Declined)

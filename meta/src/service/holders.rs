@@ -20,7 +20,7 @@ use crate::{
     leader::snapshot::Snapshotter,
     reports::{Clients, Fleet},
     state::{
-        State, apply::snapshot::ancestor_attachment, command::Command, outcome::Rejected,
+        ClusterState, apply::snapshot::ancestor_attachment, command::Command, outcome::Rejected,
         rows::AttachmentRow, snapshot::Op,
     },
     telemetry::{self, Telemetry},
@@ -150,7 +150,7 @@ pub(super) async fn keep_alive(
 pub(super) fn add_ages<'a>(
     consensus: &Consensus,
     clients: &Clients,
-    state: &State,
+    state: &ClusterState,
     attachments: impl IntoIterator<Item = &'a mut rpc::Attachment>,
 ) {
     let term = consensus.led_term().unwrap_or_default();
@@ -165,7 +165,7 @@ pub(super) fn add_ages<'a>(
 async fn ancestor<T>(
     consensus: &Consensus,
     request: rpc::AncestorRequest,
-    describe: impl FnOnce(&State, &AttachmentRow) -> Reply<T>,
+    describe: impl FnOnce(&ClusterState, &AttachmentRow) -> Reply<T>,
 ) -> Reply<T> {
     consensus.authoritative().await?;
     let state = &consensus.view().state;

@@ -17,10 +17,10 @@ use crate::{
     },
     schedule::jobs::{Job, JobId, space::Demand},
     state::{
-        State,
+        ClusterState,
         apply::job::of_session,
         command::{Command, CreateVolume, UpdateServer},
-        job::{Op, Plan},
+        job::{JobSize, Op},
         migration,
         outcome::Rejected,
         snapshot::{Begin, SnapshotKey},
@@ -44,7 +44,7 @@ async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
     consensus.execute(Command::Job(op)).await
 }
 
-fn describe(state: &State, job: Job) -> rpc::Job {
+fn describe(state: &ClusterState, job: Job) -> rpc::Job {
     let locked = match job.id {
         JobId::Rollback(volume) => Some(volume).filter(|id| state.snapshots.rollbacks.contains(id)),
         _ => None,
@@ -123,9 +123,9 @@ async fn cancel_job(
     consensus.execute(command).await
 }
 
-pub(super) fn plan(total_bytes: u64, demand: Demand) -> Plan {
+pub(super) fn plan(total_bytes: u64, demand: Demand) -> JobSize {
     let growth = demand.growth.into_iter().filter(|&(_, bytes)| bytes > 0).collect();
-    Plan { total_bytes, growth }
+    JobSize { total_bytes, growth }
 }
 
 async fn begin_job(

@@ -11,7 +11,7 @@ use super::{limits, unary_service, volumes};
 use crate::{
     consensus::{Consensus, Reply},
     state::{
-        State,
+        ClusterState,
         command::{Command, CreateVolume},
         limits::Op,
         outcome::Rejected,
@@ -45,19 +45,23 @@ pub(super) fn checked(keys: rpc::KeySlots) -> Result<rpc::KeySlots, Rejected> {
 }
 
 /// The volume that has this name, or else the volume of a `VOLUME@SNAPSHOT`.
-pub(super) fn labelled(state: &State, name: &str) -> Option<VolumeId> {
+pub(super) fn labelled(state: &ClusterState, name: &str) -> Option<VolumeId> {
     let row = state.volume_named(name).or_else(|| state.volume_named(name.rsplit_once('@')?.0));
     row.map(|row| row.id)
 }
 
-fn not_encrypted(state: &State, volume: VolumeId) -> Rejected {
+fn not_encrypted(state: &ClusterState, volume: VolumeId) -> Rejected {
     let name = state.volume_name(volume);
     Rejected::invalid(format!("volume {name:?} is not encrypted, and has no keys"))
         .because(Reason::WrongKey)
 }
 
 /// Fails unless a client that has unlocked the master key `unlocked`, or none if that is empty, may use the volume.
-pub(super) fn admit(state: &State, volume: VolumeId, unlocked: &str) -> Result<(), Rejected> {
+pub(super) fn admit(
+    state: &ClusterState,
+    volume: VolumeId,
+    unlocked: &str,
+) -> Result<(), Rejected> {
     let (problem, reason) = match (state.master_id(volume), unlocked) {
         (own, _) if own == unlocked => return Ok(()),
         ("", _) => return Err(not_encrypted(state, volume)),

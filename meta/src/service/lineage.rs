@@ -8,7 +8,7 @@ use crate::{
     consensus::{Consensus, Failure, Reply},
     health::{
         detector::Millis,
-        lineage::{Inquiry, Verdict},
+        lineage::{DirectoryVerdict, Inquiry},
     },
     reports::Fleet,
     state::{command::RegisterServer, outcome::Rejected},
@@ -63,20 +63,20 @@ pub(super) async fn admit<'a>(
             let server = row.id;
             let registered = &row.topology.host;
             let why = match verdict {
-                Verdict::Current if fleet.registrations().committing.insert(server) => {
+                DirectoryVerdict::Current if fleet.registrations().committing.insert(server) => {
                     if row.run != new.run {
                         fleet.registrations().forget(server);
                     }
                     return Ok(Some(Admitted(fleet, server)));
                 }
-                Verdict::Current | Verdict::Undecided => None,
-                Verdict::Stale => Some((
+                DirectoryVerdict::Current | DirectoryVerdict::Undecided => None,
+                DirectoryVerdict::Stale => Some((
                     Reason::StaleDirectory,
                     format!(
                         "{server} has since run from another copy of it, on host {registered:?}"
                     ),
                 )),
-                Verdict::Duplicate => Some((
+                DirectoryVerdict::Duplicate => Some((
                     Reason::DuplicateDirectory,
                     format!("another copy of it is running as {server} on host {registered:?}"),
                 )),

@@ -19,7 +19,7 @@ use crate::{
     reports::Fleet,
     schedule::migration::request::{Destination, Request},
     state::{
-        State,
+        ClusterState,
         apply::migration::{find, prepare},
         command::Command,
         migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec},
@@ -43,7 +43,7 @@ unary_service! {
     set_replicas(consensus, telemetry, jobs; SetReplicasRequest) -> Empty;
 }
 
-fn parse(state: &State, request: &rpc::StartMigrationRequest) -> Result<Request, Rejected> {
+fn parse(state: &ClusterState, request: &rpc::StartMigrationRequest) -> Result<Request, Rejected> {
     state.check_upgraded()?;
     let volume = find_volume(state, &request.volume)?;
     let destination = match (request.tier(), request.servers.as_slice()) {
@@ -221,7 +221,7 @@ fn segment(id: SegmentId, intent: &Intent) -> rpc::MigrationSegment {
 }
 
 /// A migration without its segments.
-fn summary(state: &State, row: &MigrationRow) -> rpc::Migration {
+fn summary(state: &ClusterState, row: &MigrationRow) -> rpc::Migration {
     let volume = row.spec.volume;
     let ended_ms = row.ended_ms();
     let (steps_done, steps) =

@@ -17,7 +17,7 @@ use crate::{
         retention::{Cuts, Expired},
     },
     state::{
-        State,
+        ClusterState,
         apply::{protection::check_set, snapshot::GROUP_MAX},
         backup::LastBackup,
         command::Command,
@@ -46,7 +46,7 @@ async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
 }
 
 /// The covered volumes that the caller may see.
-fn visible(state: &State, policy: &PolicyRow) -> BTreeSet<VolumeId> {
+fn visible(state: &ClusterState, policy: &PolicyRow) -> BTreeSet<VolumeId> {
     let mut covered = state.covered(policy);
     if let Some(program) = access::program() {
         covered.retain(|&id| program.may_use(state.volume_name(id)));
@@ -55,7 +55,11 @@ fn visible(state: &State, policy: &PolicyRow) -> BTreeSet<VolumeId> {
 }
 
 /// Returns `None` if the caller may not see the policy.
-fn describe(state: &State, policy: &PolicyRow, wall_ms: u64) -> Option<rpc::ProtectionPolicy> {
+fn describe(
+    state: &ClusterState,
+    policy: &PolicyRow,
+    wall_ms: u64,
+) -> Option<rpc::ProtectionPolicy> {
     let covered = visible(state, policy);
     let mut settings = policy.settings.clone();
     if access::program().is_some() {
@@ -76,7 +80,7 @@ fn describe(state: &State, policy: &PolicyRow, wall_ms: u64) -> Option<rpc::Prot
     })
 }
 
-fn expired(state: &State, policy: &PolicyRow) -> BTreeSet<SnapshotKey> {
+fn expired(state: &ClusterState, policy: &PolicyRow) -> BTreeSet<SnapshotKey> {
     let Ok(zone) = Zone::named(&policy.settings.time_zone) else { return BTreeSet::new() };
     let rules = policy.settings.keep.unwrap_or_default();
     let cuts = Cuts::of_policy(state, policy.id);
@@ -86,7 +90,7 @@ fn expired(state: &State, policy: &PolicyRow) -> BTreeSet<SnapshotKey> {
 
 /// Validates a change, and reports its effect.
 fn preview(
-    state: &State,
+    state: &ClusterState,
     name: &str,
     settings: &rpc::PolicySettings,
     revision: u64,
@@ -166,7 +170,7 @@ async fn list_policies(
 }
 
 fn describe_volume(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     cuts: &Cuts<'_>,
     id: VolumeId,

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{state::State, sync::lock};
+use crate::{state::ClusterState, sync::lock};
 
 /// The list is rebuilt, and so resent, at most this often, however fast volumes and attachments change.
 const REBUILD_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ struct Cached {
 
 impl ShareCache {
     /// Returns the list, unless the server has this version of it.
-    pub(super) fn newer_than(&self, state: &State, version: u64) -> Option<VolumeShares> {
+    pub(super) fn newer_than(&self, state: &ClusterState, version: u64) -> Option<VolumeShares> {
         let mut cached = lock(&self.0);
         let is_outdated =
             |at: Instant| cached.state_hash != state.hash() && at.elapsed() >= REBUILD_INTERVAL;
@@ -47,7 +47,7 @@ impl ShareCache {
 }
 
 /// Lists the volumes that have a weight or an SLO.
-fn list(state: &State) -> VolumeShares {
+fn list(state: &ClusterState) -> VolumeShares {
     let mut volumes: BTreeSet<VolumeId> = state.weights().map(|(volume, _)| volume).collect();
     volumes.extend(state.policies.slo.volumes.iter().map(|(&volume, _)| volume));
     let attachments = state.attachments.values();

@@ -12,7 +12,7 @@ use crate::{
     consensus::{Consensus, Reply},
     leader::snapshot::{self, Snapshotter},
     state::{
-        State,
+        ClusterState,
         command::Command,
         outcome::Rejected,
         precondition::Precondition,
@@ -34,7 +34,7 @@ unary_service! {
     report_snapshots(consensus, snapshotter; ReportSnapshotsRequest) -> Empty;
 }
 
-fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
+fn describe(state: &ClusterState, key: SnapshotKey) -> Option<rpc::Snapshot> {
     let program = access::program();
     let snapshot = describe_contents(state, key)?;
     let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_read(name));
@@ -44,7 +44,7 @@ fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
 }
 
 /// Omits the clones, which an image may have by the thousand and which a reader does not need.
-pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
+pub(super) fn describe_contents(state: &ClusterState, key: SnapshotKey) -> Option<rpc::Snapshot> {
     let row = state.snapshots.rows.get(&key)?;
     let phase = if state.snapshots.cuts.contains(&key.id) {
         rpc::SnapshotState::Creating

@@ -20,7 +20,7 @@ use crate::{
     raft::live::View,
     schedule::jobs::JobId,
     state::{
-        State,
+        ClusterState,
         apply::standby::check_commit,
         command::Command,
         job::Task,
@@ -51,7 +51,7 @@ fn is_visible(name: &str) -> bool {
 
 /// Describes the caller's volumes under `prefix`. Also returns the name after which the next page starts, if any.
 fn page<T>(
-    state: &State,
+    state: &ClusterState,
     prefix: &str,
     after: &str,
     describe: impl Fn(&str, VolumeId) -> Option<T>,
@@ -70,7 +70,7 @@ fn page<T>(
 }
 
 fn listing(
-    state: &State,
+    state: &ClusterState,
     ids: impl IntoIterator<Item = VolumeId>,
     now_ms: u64,
 ) -> rpc::ListStandbysReply {

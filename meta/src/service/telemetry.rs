@@ -17,7 +17,7 @@ use crate::{
     predictor::Predictor,
     reports::Fleet,
     state::{
-        State,
+        ClusterState,
         command::Command,
         outcome::Rejected,
         rows::{Instance, Topology},
@@ -130,7 +130,7 @@ async fn relay_report(
 }
 
 /// The shortest round step that is at least as long as a sample and divides `range_ms` into at most 500 points.
-fn default_step_ms(state: &State, range_ms: u64) -> u64 {
+fn default_step_ms(state: &ClusterState, range_ms: u64) -> u64 {
     const ROUND_MS: [u64; 9] = [100, 250, 500, 1_000, 2_000, 10_000, 60_000, 300_000, 900_000];
     let shortest = range_ms.div_ceil(500).max(state.telemetry_interval_ms());
     let round = ROUND_MS.into_iter().find(|&step| step >= shortest);
@@ -262,7 +262,7 @@ async fn get_load(
 }
 
 /// The volumes and programs that are attached or appear in `frame`.
-fn in_use(state: &State, frame: &Frame) -> (BTreeMap<VolumeId, String>, BTreeSet<String>) {
+fn in_use(state: &ClusterState, frame: &Frame) -> (BTreeMap<VolumeId, String>, BTreeSet<String>) {
     let attachments = || state.attachments.values().filter(|a| !a.is_probe());
     let volumes = attachments().map(|a| a.volume).chain(frame.volumes.keys().copied());
     let volumes = volumes.filter_map(|id| Some((id, state.volumes.get(&id)?.name.clone())));

@@ -21,13 +21,13 @@ use crate::{
     reports::Fleet,
     schedule::{fleet::drain_space, jobs::JobId},
     state::{
-        State,
+        ClusterState,
         command::Command,
         outcome::Rejected,
         predict::Mode,
         rows::{Tier, VolumeRow},
         table::Single,
-        tiering::{Op, Policy, Scope},
+        tiering::{Op, Scope, TieringPolicy},
     },
     sync::lock,
 };
@@ -47,9 +47,15 @@ unary_service! {
     report_tiers(consensus, fleet, predictor, tiering; TierReport) -> TierOrders;
 }
 
-fn policy_message(policy: Policy) -> rpc::TierPolicy {
-    let Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second, no_prediction } =
-        policy;
+fn policy_message(policy: TieringPolicy) -> rpc::TierPolicy {
+    let TieringPolicy {
+        pin,
+        fast_quota_bytes,
+        cold_after_ms,
+        off,
+        move_bytes_per_second,
+        no_prediction,
+    } = policy;
     let pin = pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into();
     rpc::TierPolicy {
         pin,
@@ -61,7 +67,7 @@ fn policy_message(policy: Policy) -> rpc::TierPolicy {
     }
 }
 
-fn policy_row(message: rpc::TierPolicy) -> Result<Policy, Rejected> {
+fn policy_row(message: rpc::TierPolicy) -> Result<TieringPolicy, Rejected> {
     let rpc::TierPolicy {
         pin,
         fast_quota_bytes,
@@ -72,7 +78,14 @@ fn policy_row(message: rpc::TierPolicy) -> Result<Policy, Rejected> {
     } = message;
     let pin = rpc::Tier::try_from(pin).map_err(|_| Rejected::invalid("unknown tier"))?;
     let pin = tier_index(pin).map(|index| [Tier::Nvme, Tier::Ssd, Tier::Hdd][index]);
-    Ok(Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second, no_prediction })
+    Ok(TieringPolicy {
+        pin,
+        fast_quota_bytes,
+        cold_after_ms,
+        off,
+        move_bytes_per_second,
+        no_prediction,
+    })
 }
 
 async fn set_tier_policy(
@@ -151,7 +164,7 @@ async fn get_tier_status(
     Ok(status)
 }
 
-fn status(state: &State, reports: &Reports) -> rpc::TierStatus {
+fn status(state: &ClusterState, reports: &Reports) -> rpc::TierStatus {
     let devices: Vec<_> = reports.all().flat_map(|report| report.devices.iter().cloned()).collect();
     let tiers = TIERS.iter().enumerate().filter_map(|(index, &tier)| {
         let all = devices.iter().filter_map(|usage| usage.device.as_ref());

@@ -277,7 +277,7 @@ mod tests {
             Self { view, revision: 10 }
         }
 
-        fn step(&mut self, change: impl FnOnce(&mut crate::state::State)) {
+        fn step(&mut self, change: impl FnOnce(&mut crate::state::ClusterState)) {
             change(&mut self.view.state);
             self.revision += 1;
             let leader = LeaderId::<u64, u64>::new(1, 1).to_committed();
@@ -285,7 +285,7 @@ mod tests {
         }
 
         /// Whether a step wakes the watches of server 1, volume 1 and volume 2.
-        fn woken_by(&mut self, change: impl FnOnce(&mut crate::state::State)) -> [bool; 3] {
+        fn woken_by(&mut self, change: impl FnOnce(&mut crate::state::ClusterState)) -> [bool; 3] {
             let filters = [
                 Filter::Server(ServerId(1)),
                 Filter::Volume(VolumeId(1)),

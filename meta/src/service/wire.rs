@@ -8,7 +8,7 @@ use crate::{
     consensus::{Failure, Reply},
     narrative::VolumeNames,
     state::{
-        State,
+        ClusterState,
         handover::Stage,
         outcome::Rejected,
         rows::{
@@ -65,7 +65,7 @@ pub(super) fn standby_role(message: rpc::StandbyRole) -> Option<Role> {
     }
 }
 
-pub(super) fn attachment(state: &State, a: &AttachmentRow) -> rpc::Attachment {
+pub(super) fn attachment(state: &ClusterState, a: &AttachmentRow) -> rpc::Attachment {
     let handover = state.handover(a.volume).filter(|_| a.mode == AttachMode::Exclusive);
     let stage = match handover.map(|handover| handover.stage) {
         None => rpc::HandoverStage::None,
@@ -100,7 +100,7 @@ pub(super) fn attachment(state: &State, a: &AttachmentRow) -> rpc::Attachment {
     }
 }
 
-pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
+pub(super) fn volume(state: &ClusterState, v: &VolumeRow) -> rpc::Volume {
     rpc::Volume {
         id: v.id.0,
         name: v.name.clone(),
@@ -157,13 +157,13 @@ pub(super) fn event(e: &EventRow, names: &VolumeNames<'_>) -> rpc::Event {
 }
 
 /// Addresses of all servers.
-pub(super) fn addresses(state: &State) -> Vec<rpc::ServerAddress> {
+pub(super) fn addresses(state: &ClusterState) -> Vec<rpc::ServerAddress> {
     state.servers.iter().map(|(_, row)| (&row.address).into()).collect()
 }
 
 /// Addresses of the servers that hold these segments.
 pub(super) fn addresses_of<'a>(
-    state: &State,
+    state: &ClusterState,
     records: impl Iterator<Item = &'a SegmentRecord>,
 ) -> Vec<rpc::ServerAddress> {
     let servers: BTreeSet<ServerId> =
@@ -178,7 +178,10 @@ pub(super) fn actor(given: &str) -> String {
 }
 
 /// The volume that a request names.
-pub(super) fn find_volume<'a>(state: &'a State, name: &str) -> Result<&'a VolumeRow, Rejected> {
+pub(super) fn find_volume<'a>(
+    state: &'a ClusterState,
+    name: &str,
+) -> Result<&'a VolumeRow, Rejected> {
     state.volume_named(name).ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
 }
 

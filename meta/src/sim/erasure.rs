@@ -1,7 +1,7 @@
 //! Erasure-coding orders and reports, and the purge of a volume, for simulators.
 
 use tidewater_proto::{
-    erasure::{CodingReport, Policy},
+    erasure::{CodingPolicy, CodingReport},
     ids::{ReplicaId, SegmentId, ServerId},
 };
 
@@ -13,7 +13,7 @@ use crate::{
 
 impl Command {
     /// Replaces a volume's erasure policy.
-    pub fn set_erasure_policy(volume: &str, policy: Option<Policy>) -> Self {
+    pub fn set_erasure_policy(volume: &str, policy: Option<CodingPolicy>) -> Self {
         Self(Entry::Erasure(Op::SetPolicy { volume: volume.to_owned(), policy }))
     }
 

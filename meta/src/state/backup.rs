@@ -12,7 +12,7 @@ use tidewater_proto::{
     tls::{Identity, Role},
 };
 
-use super::{State, rows::is_default, standby::Phase, table::tables};
+use super::{ClusterState, rows::is_default, standby::Phase, table::tables};
 
 tables! {
     rows: VolumeId => BackupRow = 110,
@@ -99,7 +99,7 @@ pub(crate) struct Problem {
 pub(crate) struct RecordedProblem {
     pub(crate) problem: Problem,
     pub(crate) since_ms: u64,
-    /// The problem applies for as long as [`State::binding`] returns this.
+    /// The problem applies for as long as [`ClusterState::binding`] returns this.
     pub(crate) binding: String,
 }
 
@@ -167,7 +167,7 @@ impl Op {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The schedules that back up, or with `follows` update, the volume called `name`, each with its interval.
     pub(crate) fn schedules_of<'a>(
         &'a self,

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::VolumeId, rpc::ClientState};
 
-use super::{State, table::tables};
+use super::{ClusterState, table::tables};
 
 tables! {
     /// Oldest first, and never empty.
@@ -76,7 +76,7 @@ impl Update {
     }
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn client_marks(&self, name: &str) -> &[Mark] {
         self.clients.marks.get(&name.to_owned()).map_or(&[], Vec::as_slice)
     }

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{erasure::Scheme, units::counted};
 
 use super::{
-    State,
+    ClusterState,
     outcome::Rejected,
     rows::{ServerRow, Topology},
 };
 
 /// When counting hosts, dead servers are included; draining and unlabelled ones are not.
-pub(crate) fn has_several_hosts(state: &State) -> bool {
+pub(crate) fn has_several_hosts(state: &ClusterState) -> bool {
     let staying = state.servers.iter().filter(|(_, row)| !row.draining);
     let hosts = staying.map(|(_, row)| &row.topology.host);
     let mut hosts = hosts.filter(|host| !host.is_empty());
@@ -46,7 +46,7 @@ pub(crate) fn shared_domains(at: &Topology, peers: &[&Topology]) -> [usize; 3] {
 }
 
 /// The most fragments of one base that a zone may hold.
-pub(crate) fn zone_limit(state: &State, scheme: Scheme, replicas: u8) -> usize {
+pub(crate) fn zone_limit(state: &ClusterState, scheme: Scheme, replicas: u8) -> usize {
     let mut zones =
         state.servers.iter().filter(|(_, row)| !row.draining).map(|(_, row)| zone(&row.topology));
     let first = zones.next();
@@ -55,7 +55,11 @@ pub(crate) fn zone_limit(state: &State, scheme: Scheme, replicas: u8) -> usize {
 }
 
 /// Fails with the reason if the uncordoned servers could not hold a base, even with all of them up and empty.
-pub(crate) fn check_scheme(state: &State, scheme: Scheme, replicas: u8) -> Result<(), Rejected> {
+pub(crate) fn check_scheme(
+    state: &ClusterState,
+    scheme: Scheme,
+    replicas: u8,
+) -> Result<(), Rejected> {
     Scheme::new(scheme.data.into(), scheme.parity.into())
         .map_err(|error| Rejected::invalid(error.to_string()))?;
     let width = scheme.width();

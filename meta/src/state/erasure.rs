@@ -11,19 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::{
-        Base, BaseId, BaseState, ChunkSet, Coding, Fragment, FragmentDescription, FragmentHash,
-        Policy,
+        Base, BaseId, BaseState, ChunkSet, Coding, CodingPolicy, Fragment, FragmentDescription,
+        FragmentHash,
     },
     feature_level,
     ids::{Epoch, ReplicaId, Revision, SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
 };
 
-use super::{State, command::Command, table::tables};
+use super::{ClusterState, command::Command, table::tables};
 
 tables! {
     /// Each segment record carries a copy of its volume's policy.
-    policies: VolumeId => Policy = 70,
+    policies: VolumeId => CodingPolicy = 70,
     /// Segments that the planner keeps thawed, each until a Unix time in milliseconds.
     holds: SegmentId => u64 = 71,
     /// Fragments reported during a restore.
@@ -41,7 +41,7 @@ pub(crate) struct FragmentRow {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
     /// Replaces a volume's policy. Removing the policy also thaws the volume.
-    SetPolicy { volume: String, policy: Option<Policy> },
+    SetPolicy { volume: String, policy: Option<CodingPolicy> },
     /// Orders every segment to code its data. A volume without a policy gets the default scheme.
     Encode { volume: String },
     /// Orders every segment to thaw.
@@ -218,7 +218,7 @@ impl Index {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The records that have a fragment on `server`.
     pub(crate) fn coded_on(&self, server: ServerId) -> impl Iterator<Item = &SegmentRecord> {
         let segments = self.index.erasure.on_server(server, SegmentId::default());

@@ -42,14 +42,14 @@ pub(crate) enum Phase {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Policy {
+pub(crate) struct FailoverPolicy {
     pub(crate) dead_after_ms: u64,
     pub(crate) stop_timeout_ms: u64,
     pub(crate) max_failovers: u32,
     pub(crate) stable_after_ms: u64,
 }
 
-impl Default for Policy {
+impl Default for FailoverPolicy {
     fn default() -> Self {
         Self {
             dead_after_ms: 3_000,
@@ -75,7 +75,7 @@ pub(crate) struct Supervised {
     pub(crate) volumes: Vec<VolumeId>,
     pub(crate) tcp_ports: Vec<String>,
     pub(crate) udp_ports: Vec<String>,
-    pub(crate) policy: Policy,
+    pub(crate) policy: FailoverPolicy,
     pub(crate) enabled: bool,
     pub(crate) paused: bool,
     pub(crate) phase: Phase,
@@ -101,7 +101,7 @@ pub(crate) struct Definition {
     pub(crate) volumes: Vec<String>,
     pub(crate) tcp_ports: Vec<String>,
     pub(crate) udp_ports: Vec<String>,
-    pub(crate) policy: Policy,
+    pub(crate) policy: FailoverPolicy,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    State,
+    ClusterState,
     command::Attach,
     rows::{AttachMode, AttachState, AttachmentRow, VolumeRow},
     snapshot::SnapshotRow,
@@ -142,7 +142,7 @@ impl AttachmentRow {
     }
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn handover(&self, volume: VolumeId) -> Option<&Handover> {
         self.volumes.get(&volume)?.handover.as_deref()
     }

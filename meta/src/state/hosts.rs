@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
 use super::{
-    State,
+    ClusterState,
     rows::{AttachmentRow, Holder},
     table::tables,
 };
@@ -98,7 +98,7 @@ impl Holder {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The recorded host of a member of the Raft group.
     pub(crate) fn meta_host(&self, id: u64) -> Option<&str> {
         self.hosts.meta_nodes.get(&id).map(String::as_str)

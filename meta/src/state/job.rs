@@ -9,7 +9,7 @@ use tidewater_proto::{
     ids::{ServerId, SessionId, VolumeId},
 };
 
-use super::{State, command::CreateVolume, table::tables};
+use super::{ClusterState, command::CreateVolume, table::tables};
 
 tables! {
     /// At most one client job runs per volume.
@@ -26,7 +26,7 @@ pub(crate) struct JobRow {
     pub(crate) session: Option<SessionId>,
     pub(crate) started_ms: u64,
     pub(crate) done_bytes: u64,
-    pub(crate) plan: Plan,
+    pub(crate) plan: JobSize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(crate) enum Task {
 
 /// The size of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct JobSize {
     pub(crate) total_bytes: u64,
     /// The space that the whole job takes on each server.
     pub(crate) growth: Vec<(ServerId, u64)>,
@@ -66,7 +66,7 @@ pub(crate) enum Op {
         session: SessionId,
         snapshot: String,
         wants_undo: bool,
-        plan: Plan,
+        plan: JobSize,
     },
     /// Locks the volume of a prepared rollback, whose undo snapshot must exist by now.
     LockRollback {
@@ -74,13 +74,13 @@ pub(crate) enum Op {
     },
     BeginFlatten {
         session: SessionId,
-        plan: Plan,
+        plan: JobSize,
     },
     /// Creates `volume` under its temporary name.
     BeginImport {
         volume: CreateVolume,
         name: String,
-        plan: Plan,
+        plan: JobSize,
     },
     FinishImport {
         session: SessionId,
@@ -157,7 +157,7 @@ impl Tables {
     }
 }
 
-impl State {
+impl ClusterState {
     /// Whether the job's client has detached. A rollback that has written stays, so that it can be resumed or undone.
     pub(crate) fn is_abandoned(&self, row: &JobRow) -> bool {
         !matches!(row.task, Task::Rollback { .. })

@@ -4,7 +4,7 @@
 use tidewater_proto::{feature_level, ids::VolumeId, rpc};
 
 use super::{
-    State,
+    ClusterState,
     table::{Single, tables},
 };
 
@@ -20,7 +20,7 @@ pub(super) fn required_level(keys: Option<&rpc::KeySlots>) -> u32 {
     keys.map_or(feature_level::BASE, |_| feature_level::RELEASE_0_3)
 }
 
-impl State {
+impl ClusterState {
     /// Returns `None` unless the volume is encrypted.
     pub(crate) fn key_slots(&self, volume: VolumeId) -> Option<&rpc::KeySlots> {
         self.security.keys.rows.get(&volume)?.keys.as_ref()

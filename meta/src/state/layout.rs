@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::feature_level;
 
 use super::{
-    State,
+    ClusterState,
     domains::count_hosts,
     table::{Single, tables},
 };
@@ -51,7 +51,7 @@ impl Op {
     }
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn witnesses(&self) -> impl Iterator<Item = u64> {
         self.policies.layout.witnesses.get(&Single).into_iter().flatten().copied()
     }

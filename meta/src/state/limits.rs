@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub(crate) use tidewater_proto::rpc::LimitSetting as Setting;
 use tidewater_proto::{feature_level, ids::VolumeId, limits::WEIGHT_DEFAULT, rpc};
 
-use super::{State, command::CreateVolume, table::tables};
+use super::{ClusterState, command::CreateVolume, table::tables};
 
 tables! {
     rows: VolumeId => Limits = 140,
@@ -78,7 +78,7 @@ impl fmt::Display for Limits {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The volume's settings, unless it has none.
     pub(crate) fn settings_of(&self, volume: VolumeId) -> Option<rpc::VolumeLimits> {
         let mut settings = self.limits_of(volume);

@@ -18,7 +18,7 @@ use tidewater_proto::{
     record::{Member, SegmentRecord},
 };
 
-use super::{State, named::named, rows::Tier, table::tables};
+use super::{ClusterState, named::named, rows::Tier, table::tables};
 
 tables! {
     /// At most one migration runs per volume.
@@ -395,7 +395,7 @@ impl Home {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The segments that the running migration of `volume` moves, including released ones.
     pub(crate) fn moves_of(
         &self,

@@ -110,7 +110,7 @@ features! {
 
 /// The result of applying the committed Raft log.
 #[derive(Clone, Debug)]
-pub(crate) struct State {
+pub(crate) struct ClusterState {
     pub(crate) servers: Table<ServerId, ServerRow>,
     pub(crate) volumes: Table<VolumeId, VolumeRow>,
     /// Private so that every change goes through methods that maintain the index.
@@ -144,7 +144,7 @@ pub(crate) struct BadRow {
     pub(crate) key: Vec<u8>,
 }
 
-impl Default for State {
+impl Default for ClusterState {
     fn default() -> Self {
         Self {
             servers: Table::new(SERVERS),
@@ -173,7 +173,7 @@ impl Default for State {
     }
 }
 
-impl State {
+impl ClusterState {
     /// Rebuilds the state from stored rows.
     pub(crate) fn load<R: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (R, R)>,

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::VolumeId, reason::Reason, template::former_name};
 
-use super::{State, outcome::Rejected, rows::Liveness};
+use super::{ClusterState, outcome::Rejected, rows::Liveness};
 
 /// Each precondition holds if its object does not exist, which the command itself reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl Precondition {
         (id != 0).then(|| Self::Policy { name: name.to_owned(), id })
     }
 
-    pub(crate) fn check(&self, state: &State) -> Result<(), Rejected> {
+    pub(crate) fn check(&self, state: &ClusterState) -> Result<(), Rejected> {
         match self {
             Self::Volume { name, id } => {
                 check_id("volume", name, *id, state.volume_named(name).map(|row| row.id.0))
@@ -75,7 +75,7 @@ fn check_id(kind: &str, name: &str, expected: u64, found: Option<u64>) -> Result
     Err(Rejected::conflict(message).because(Reason::OtherObject))
 }
 
-fn check_rename(state: &State, name: &str, to: &str) -> Result<(), Rejected> {
+fn check_rename(state: &ClusterState, name: &str, to: &str) -> Result<(), Rejected> {
     // Forcing the rename would not help if the new name is taken, so the command reports that instead.
     let Some(volume) = state.volume_named(name).filter(|_| state.volume_named(to).is_none()) else {
         return Ok(());
@@ -101,7 +101,7 @@ fn check_rename(state: &State, name: &str, to: &str) -> Result<(), Rejected> {
 }
 
 /// Describes each policy and backup schedule that covers the volume, but would not under the name `to`.
-fn lost_protection(state: &State, volume: VolumeId, to: &str) -> Vec<String> {
+fn lost_protection(state: &ClusterState, volume: VolumeId, to: &str) -> Vec<String> {
     let mut losses = Vec::new();
     for policy in state.policies.protection.rows.values() {
         if state.covers(policy, volume) && !state.covers_as(policy, volume, to) {

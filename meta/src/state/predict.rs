@@ -15,7 +15,7 @@ use tidewater_proto::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    State,
+    ClusterState,
     migration::{Reason, Start},
     named::named,
     rows::is_default,
@@ -345,7 +345,7 @@ pub(crate) fn elapsed_ms(since_ms: u64, now_ms: u64) -> u64 {
     now_ms.abs_diff(since_ms)
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn predict_settings(&self) -> Settings {
         let chosen = self.predict.settings.get(&Single).copied().unwrap_or_default();
         let is_new = self.header.level.get(&Single).is_some_and(|level| !level.upgraded);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::VolumeId, rpc::PolicySettings, template};
 
 use super::{
-    State,
+    ClusterState,
     backup::LastBackup,
     job::Task,
     outcome::Rejected,
@@ -100,7 +100,7 @@ impl SnapshotRow {
     }
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn policy_named(&self, name: &str) -> Result<&PolicyRow, Rejected> {
         let found = self.policies.protection.rows.get(&name.to_owned());
         found.ok_or_else(|| {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{feature_level, ids::VolumeId, rpc};
 
 use super::{
-    State,
+    ClusterState,
     job::Task,
     table::{Single, tables},
 };
@@ -41,19 +41,19 @@ impl Op {
 }
 
 /// Every quota with its use, the cluster's first.
-pub(crate) fn list(state: &State) -> Vec<rpc::Quota> {
+pub(crate) fn list(state: &ClusterState) -> Vec<rpc::Quota> {
     let prefixes = state.policies.quotas.prefixes.iter();
     let prefixes = prefixes.map(|(prefix, &limit)| of_prefix(state, prefix, limit));
     of_cluster(state).into_iter().chain(prefixes).collect()
 }
 
 /// The name that a volume will get when its import finishes.
-pub(super) fn pending_name(state: &State, volume: VolumeId) -> Option<&str> {
+pub(super) fn pending_name(state: &ClusterState, volume: VolumeId) -> Option<&str> {
     let Task::Import { name, .. } = &state.jobs.rows.get(&volume)?.task else { return None };
     Some(name)
 }
 
-pub(super) fn of_prefix(state: &State, prefix: &str, limit_bytes: u64) -> rpc::Quota {
+pub(super) fn of_prefix(state: &ClusterState, prefix: &str, limit_bytes: u64) -> rpc::Quota {
     let named = state.index.names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
     let named = named
         .take_while(|(name, _)| name.starts_with(prefix))
@@ -66,7 +66,7 @@ pub(super) fn of_prefix(state: &State, prefix: &str, limit_bytes: u64) -> rpc::Q
     rpc::Quota { prefix: prefix.to_owned(), ..total(sizes, limit_bytes) }
 }
 
-pub(super) fn of_cluster(state: &State) -> Option<rpc::Quota> {
+pub(super) fn of_cluster(state: &ClusterState) -> Option<rpc::Quota> {
     let permille = *state.policies.quotas.overcommit.get(&Single)?;
     let devices = state.servers.iter().flat_map(|(_, server)| &server.devices);
     let capacity: u128 = devices.filter(|d| !d.failed).map(|d| u128::from(d.capacity_bytes)).sum();

@@ -8,13 +8,13 @@ use tidewater_proto::{
     record::SegmentRecord,
 };
 
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// Returns the size of one replica of a segment, if telemetry has reported it.
 pub(crate) type Sizes<'a> = &'a dyn Fn(SegmentId) -> Option<u64>;
 
 /// The size to assume for a move that can wait. Until it is reported, each snapshot counts as a full copy.
-pub(crate) fn at_most(state: &State, sizes: Sizes<'_>, segment: SegmentId) -> u64 {
+pub(crate) fn at_most(state: &ClusterState, sizes: Sizes<'_>, segment: SegmentId) -> u64 {
     sizes(segment).unwrap_or_else(|| {
         let versions = 1 + state.snapshots.of(segment.volume).count() as u64;
         (length(state, segment) * versions).min(u64::from(SNAPSHOT_AREA.end) * CHUNK_BYTES)
@@ -22,7 +22,7 @@ pub(crate) fn at_most(state: &State, sizes: Sizes<'_>, segment: SegmentId) -> u6
 }
 
 /// The bytes of the volume that lie in the segment.
-pub(crate) fn length(state: &State, segment: SegmentId) -> u64 {
+pub(crate) fn length(state: &ClusterState, segment: SegmentId) -> u64 {
     let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
     let volume_bytes = state.volumes.get(&segment.volume).map_or(u64::MAX, |row| row.size_bytes);
     let rest = volume_bytes.saturating_sub(u64::from(segment.index) * segment_bytes);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{feature_level, ids::VolumeId};
 
 use super::{
-    State,
+    ClusterState,
     table::{Single, tables},
 };
 
@@ -102,7 +102,7 @@ impl fmt::Display for Subject {
     }
 }
 
-impl State {
+impl ClusterState {
     pub(crate) fn telemetry_interval_ms(&self) -> u64 {
         self.policies.slo.interval.get(&Single).copied().unwrap_or(INTERVAL_DEFAULT_MS)
     }

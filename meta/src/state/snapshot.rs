@@ -14,7 +14,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    State,
+    ClusterState,
     command::Attach,
     outcome::Rejected,
     protection::Mark,
@@ -279,7 +279,7 @@ pub(crate) struct TableReport {
 
 impl TableReport {
     /// Returns `None` unless `report` describes a table and the segment's record is unchanged.
-    pub(crate) fn current(state: &State, report: &rpc::SnapshotReport) -> Option<Self> {
+    pub(crate) fn current(state: &ClusterState, report: &rpc::SnapshotReport) -> Option<Self> {
         let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
         let revision = state.segment(segment)?.revision;
         (report.cut == 0 && revision.0 == report.revision).then(|| Self {
@@ -341,7 +341,7 @@ impl Tables {
     }
 }
 
-impl State {
+impl ClusterState {
     /// Looks up a snapshot in any state.
     pub(crate) fn snapshot_named(
         &self,

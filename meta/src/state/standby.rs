@@ -12,9 +12,9 @@ use tidewater_proto::{
 };
 
 use super::{
-    State,
+    ClusterState,
     command::CreateVolume,
-    job::Plan,
+    job::JobSize,
     keys,
     snapshot::{SnapshotKey, SnapshotRow},
     table::tables,
@@ -110,7 +110,7 @@ pub(crate) struct Commit {
 pub(crate) enum Op {
     Prepare { volume: CreateVolume, source: Source, may_create: bool },
     Expect { volume: String, every_ms: Option<u64> },
-    BeginUpdate { session: SessionId, plan: Plan },
+    BeginUpdate { session: SessionId, plan: JobSize },
     Commit { commits: Vec<Commit>, snapshot: u64 },
     Promote { volumes: Vec<String>, force: bool },
 }
@@ -137,7 +137,7 @@ impl SnapshotRow {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The row of a standby that has not been promoted.
     pub(crate) fn standby(&self, volume: VolumeId) -> Option<&StandbyRow> {
         self.policies.standbys.rows.get(&volume).filter(|row| row.phase != Phase::Promoted)

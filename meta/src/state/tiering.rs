@@ -10,15 +10,15 @@ use tidewater_proto::{
 };
 
 use super::{
-    State,
+    ClusterState,
     rows::{Tier, is_default},
     table::{Single, tables},
 };
 
 tables! {
-    cluster: Single => Policy = 40,
-    programs: String => Policy = 41,
-    volumes: VolumeId => Policy = 42,
+    cluster: Single => TieringPolicy = 40,
+    programs: String => TieringPolicy = 41,
+    volumes: VolumeId => TieringPolicy = 42,
     /// The names of each server's draining devices.
     drains: ServerId => BTreeSet<String> = 43,
     /// The program that last attached each volume, so that its policy outlasts the attachment.
@@ -28,7 +28,7 @@ tables! {
 /// With no field set, placement is automatic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Policy {
+pub(crate) struct TieringPolicy {
     pub(crate) pin: Option<Tier>,
     pub(crate) fast_quota_bytes: Option<u64>,
     pub(crate) cold_after_ms: Option<u64>,
@@ -51,7 +51,7 @@ pub(crate) enum Scope {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
     /// Replaces or removes the policy of a scope.
-    SetPolicy { scope: Scope, policy: Option<Policy>, actor: String },
+    SetPolicy { scope: Scope, policy: Option<TieringPolicy>, actor: String },
     /// Starts or cancels a drain.
     Drain { server: ServerId, device: String, draining: bool, actor: String },
     /// Records the programs that have attached these volumes.
@@ -61,7 +61,7 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
-            Self::SetPolicy { policy: Some(Policy { no_prediction: true, .. }), .. } => {
+            Self::SetPolicy { policy: Some(TieringPolicy { no_prediction: true, .. }), .. } => {
                 feature_level::RELEASE_0_2
             }
             Self::SetPolicy { .. } | Self::Drain { .. } | Self::SetOwners(_) => {
@@ -71,7 +71,7 @@ impl Op {
     }
 }
 
-impl State {
+impl ClusterState {
     /// The program whose policy and affinity apply to a volume: an attached one, preferably with a policy, or else
     /// the recorded owner.
     pub(crate) fn tier_program(&self, volume: VolumeId) -> Option<&String> {
@@ -83,7 +83,7 @@ impl State {
     }
 
     /// The most specific policy that covers a volume, and its scope.
-    pub(crate) fn tier_policy(&self, volume: VolumeId) -> (Scope, Policy) {
+    pub(crate) fn tier_policy(&self, volume: VolumeId) -> (Scope, TieringPolicy) {
         if let Some(&policy) = self.policies.tiering.volumes.get(&volume) {
             return (Scope::Volume(volume), policy);
         }
@@ -94,7 +94,7 @@ impl State {
         }
     }
 
-    pub(crate) fn cluster_tier_policy(&self) -> Policy {
+    pub(crate) fn cluster_tier_policy(&self) -> TieringPolicy {
         self.policies.tiering.cluster.get(&Single).copied().unwrap_or_default()
     }
 

@@ -13,7 +13,7 @@ use super::{
     sessions::Sessions,
     window::{Instance, Window},
 };
-use crate::{health::detector::Millis, state::State};
+use crate::{health::detector::Millis, state::ClusterState};
 
 /// How long a reporter's newest report stands in for missing ones.
 pub(super) const HOLD: Millis = 5_000;
@@ -96,7 +96,12 @@ impl Collector {
         self.instances.insert(instance, (now, report));
     }
 
-    pub(super) fn add_usage(&mut self, state: &State, now: Millis, usage: rpc::SessionUsage) {
+    pub(super) fn add_usage(
+        &mut self,
+        state: &ClusterState,
+        now: Millis,
+        usage: rpc::SessionUsage,
+    ) {
         self.sessions.record(state, now, usage, &mut self.window.throttled);
     }
 
@@ -155,7 +160,7 @@ impl Collector {
     }
 
     /// Forgets silent reporters and objects that no longer exist.
-    pub(super) fn prune(&mut self, state: &State, now: Millis) {
+    pub(super) fn prune(&mut self, state: &ClusterState, now: Millis) {
         self.servers.retain(|_, (at, _)| now.saturating_sub(*at) < HOLD);
         self.instances.retain(|_, (at, _)| now.saturating_sub(*at) < HOLD);
         self.sessions.prune(now);

@@ -39,7 +39,7 @@ use self::{collector::Collector, probation::Probation, relay::Relay, window::Win
 use crate::{
     consensus::Consensus,
     diagnosis::Warnings,
-    state::{State, apply::migration::ACTOR, command::Command, migration},
+    state::{ClusterState, apply::migration::ACTOR, command::Command, migration},
     sync::lock,
 };
 
@@ -130,13 +130,13 @@ impl Telemetry {
     }
 
     /// Bytes that one replica of the volume occupies, if all its segments have been reported.
-    pub(crate) fn volume_bytes(&self, state: &State, volume: VolumeId) -> Option<u64> {
+    pub(crate) fn volume_bytes(&self, state: &ClusterState, volume: VolumeId) -> Option<u64> {
         let collector = lock(&self.collector);
         state.segments_of(volume, 0).map(|record| collector.sizes.get(&record.segment)).sum()
     }
 
     /// Whether telemetry is collected: it must be enabled, and needs feature level 1.
-    pub(crate) fn is_on(&self, state: &State) -> bool {
+    pub(crate) fn is_on(&self, state: &ClusterState) -> bool {
         self.enabled && state.check_upgraded().is_ok()
     }
 
@@ -173,7 +173,11 @@ impl Telemetry {
     }
 
     /// Returns the reporting order for `server`. Returns `None` if telemetry is disabled, as it is at feature level 0.
-    pub(crate) fn order(&self, state: &State, server: ServerId) -> Option<rpc::TelemetryOrder> {
+    pub(crate) fn order(
+        &self,
+        state: &ClusterState,
+        server: ServerId,
+    ) -> Option<rpc::TelemetryOrder> {
         self.is_on(state).then_some(())?;
         let watched = probation::watched_volumes(state, server);
         let period_ms = if lock(&self.collector).hurried.contains(&server) {
@@ -187,18 +191,22 @@ impl Telemetry {
     }
 
     /// The throttled time of a volume's open sessions, or `None` if it has no limit.
-    pub(crate) fn throttling(&self, state: &State, volume: VolumeId) -> Option<rpc::Throttling> {
+    pub(crate) fn throttling(
+        &self,
+        state: &ClusterState,
+        volume: VolumeId,
+    ) -> Option<rpc::Throttling> {
         lock(&self.collector).sessions.throttling(state, volume, self.now())
     }
 
-    pub(crate) fn record_usage(&self, state: &State, sessions: &[rpc::SessionUsage]) {
+    pub(crate) fn record_usage(&self, state: &ClusterState, sessions: &[rpc::SessionUsage]) {
         for &usage in sessions {
             lock(&self.collector).add_usage(state, self.now(), usage);
         }
     }
 
     /// Records a report. Ignores one that covers no time or comes from an unknown server.
-    pub(crate) fn record(&self, state: &State, report: Report) {
+    pub(crate) fn record(&self, state: &ClusterState, report: Report) {
         let now = self.now();
         match report {
             Report::Server(report) => {
@@ -218,7 +226,7 @@ impl Telemetry {
 }
 
 /// The usual time between two reports of one reporter.
-pub(crate) fn period_ms(state: &State) -> u64 {
+pub(crate) fn period_ms(state: &ClusterState) -> u64 {
     state.telemetry_interval_ms().min(PERIOD_MAX_MS)
 }
 

@@ -14,7 +14,7 @@ use tidewater_proto::{
 
 use super::window::Buckets;
 use crate::state::{
-    State,
+    ClusterState,
     migration::{MigrationRow, Phase},
 };
 
@@ -96,7 +96,7 @@ impl Evidence {
 pub(super) struct Probation(BTreeMap<u64, Evidence>);
 
 impl Probation {
-    pub(super) fn observe(&mut self, state: &State, report: &rpc::ServerReport) {
+    pub(super) fn observe(&mut self, state: &ClusterState, report: &rpc::ServerReport) {
         let server = ServerId(report.server);
         for row in watched(state, server) {
             let volume = row.spec.volume;
@@ -132,7 +132,7 @@ impl Probation {
     }
 
     /// Forgets finished migrations. Returns the id of each migration that must roll back, with the cause.
-    pub(super) fn verdicts(&mut self, state: &State) -> Vec<(u64, String)> {
+    pub(super) fn verdicts(&mut self, state: &ClusterState) -> Vec<(u64, String)> {
         let running = || state.migrations.running.iter().map(|(_, row)| row);
         self.0.retain(|id, _| running().any(|row| row.id == *id));
         let verdict = |row: &MigrationRow| {
@@ -144,7 +144,7 @@ impl Probation {
 }
 
 /// The migrations that involve `server` and can still roll back.
-fn watched(state: &State, server: ServerId) -> impl Iterator<Item = &MigrationRow> {
+fn watched(state: &ClusterState, server: ServerId) -> impl Iterator<Item = &MigrationRow> {
     state.migrations.running.iter().map(|(_, row)| row).filter(move |row| {
         row.phase.can_roll_back()
             && (row.sources.contains(&server) || row.destinations.contains(&server))
@@ -152,7 +152,7 @@ fn watched(state: &State, server: ServerId) -> impl Iterator<Item = &MigrationRo
 }
 
 /// The volumes whose own latency `server` must report.
-pub(super) fn watched_volumes(state: &State, server: ServerId) -> Vec<VolumeId> {
+pub(super) fn watched_volumes(state: &ClusterState, server: ServerId) -> Vec<VolumeId> {
     watched(state, server).map(|row| row.spec.volume).collect()
 }
 

@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::{Frame, collector::HOLD};
-use crate::{health::detector::Millis, state::State};
+use crate::{health::detector::Millis, state::ClusterState};
 
 /// The newest report of each session. Only attached sessions are recorded, which bounds their number.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl ThrottleWindow {
 impl Sessions {
     pub(super) fn record(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         now: Millis,
         usage: rpc::SessionUsage,
         window: &mut ThrottleWindow,
@@ -97,7 +97,7 @@ impl Sessions {
 
     fn of(
         &self,
-        state: &State,
+        state: &ClusterState,
         volume: VolumeId,
         now: Millis,
     ) -> impl Iterator<Item = rpc::SessionUsage> {
@@ -108,7 +108,7 @@ impl Sessions {
     /// The throttled time of a volume's open sessions, or `None` if it has no limit.
     pub(super) fn throttling(
         &self,
-        state: &State,
+        state: &ClusterState,
         volume: VolumeId,
         now: Millis,
     ) -> Option<rpc::Throttling> {
@@ -123,7 +123,7 @@ impl Sessions {
     /// The parts of its volume's limits that `session` may use, or `None` if there are none.
     pub(super) fn share(
         &self,
-        state: &State,
+        state: &ClusterState,
         session: SessionId,
         now: Millis,
     ) -> Option<rpc::SessionShare> {

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    BadScheme, Base, BaseId, BaseState, ChunkSet, Coding, CodingReport, Fragment,
-    FragmentDescription, FragmentHash, Location, Order, Policy, Report, Scheme, Usage,
+    BadScheme, Base, BaseId, BaseState, ChunkSet, Coding, CodingPolicy, CodingReport, Fragment,
+    FragmentDescription, FragmentHash, Location, Order, Report, Scheme, Usage,
 };
 use crate::{
     convert::Malformed,
@@ -51,13 +51,13 @@ impl TryFrom<rpc::ErasureScheme> for Scheme {
     }
 }
 
-impl From<Policy> for rpc::ErasurePolicy {
-    fn from(policy: Policy) -> Self {
+impl From<CodingPolicy> for rpc::ErasurePolicy {
+    fn from(policy: CodingPolicy) -> Self {
         Self { scheme: Some(policy.scheme.into()), cold_after_ms: policy.cold_after_ms }
     }
 }
 
-impl TryFrom<rpc::ErasurePolicy> for Policy {
+impl TryFrom<rpc::ErasurePolicy> for CodingPolicy {
     type Error = BadScheme;
 
     fn try_from(policy: rpc::ErasurePolicy) -> Result<Self, BadScheme> {
@@ -156,7 +156,7 @@ impl TryFrom<&rpc::SegmentCoding> for Coding {
         Ok(Self {
             policy: coding
                 .policy
-                .map(Policy::try_from)
+                .map(CodingPolicy::try_from)
                 .transpose()
                 .map_err(|_| invalid("scheme"))?,
             order: if coding.thaw { Some(Order::Thaw) } else { encode },
@@ -315,7 +315,7 @@ mod tests {
             chunks: [0, 9, 1023].into_iter().collect(),
             fragments: vec![moving, Fragment::ABSENT, Fragment::new(ReplicaId(8), ServerId(3))],
         };
-        let policy = Some(Policy { scheme: SCHEME, cold_after_ms: Some(0) });
+        let policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: Some(0) });
         Coding { policy, order: Some(Order::Encode { id: 11 }), bases: vec![base] }
     }
 

@@ -27,7 +27,7 @@ use crate::{
     fragment::{Hash, Piece, blocks_extent, fragment_hash},
     shard::background::pace::charge,
     sharing::{Holdings, SharedBudget},
-    store::{Contents, ReadError, Recovered, Tier, device::State},
+    store::{Contents, ReadError, Recovered, Tier, device::ServiceState},
 };
 
 /// Blocks that a shard reads for clients at once.
@@ -79,7 +79,7 @@ enum Task {
 pub(super) struct Holder {
     held: BTreeMap<ReplicaId, Held>,
     /// The fragments that wait for a device, each with the state of that device.
-    outages: BTreeMap<ReplicaId, State>,
+    outages: BTreeMap<ReplicaId, ServiceState>,
     pending: BTreeMap<u64, Pending>,
     last_tag: u64,
     reading_blocks: Holdings,
@@ -112,7 +112,7 @@ impl Holder {
     }
 
     pub(super) fn health(&self, id: ReplicaId) -> Health {
-        if self.outages.get(&id) == Some(&State::Failed) {
+        if self.outages.get(&id) == Some(&ServiceState::Failed) {
             return Health::Lost;
         }
         self.held.get(&id).map_or(Health::Incomplete, |held| held.health)
@@ -144,10 +144,10 @@ impl Holder {
     }
 
     /// Records the state of the devices of a fragment that the store holds. Returns false if `id` is no local fragment.
-    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<State>) -> bool {
+    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<ServiceState>) -> bool {
         let Some(held) = self.held.get(&id) else { return false };
-        let state = state.unwrap_or(State::Failed);
-        if self.outages.insert(id, state) != Some(state) && state == State::Failed {
+        let state = state.unwrap_or(ServiceState::Failed);
+        if self.outages.insert(id, state) != Some(state) && state == ServiceState::Failed {
             tracing::error!(fragment = %id, segment = %held.segment, "fragment is on a failed device");
             self.changed.insert(held.segment);
         }
@@ -199,7 +199,7 @@ impl Holder {
     pub(super) fn serve(&mut self, context: &mut Context<'_>, from: ServerId, request: &Message) {
         let outage = self.outages.get(&request.fragment());
         let reply = match request.body.kind() {
-            Kind::Put | Kind::Seal if outage == Some(&State::Failed) => {
+            Kind::Put | Kind::Seal if outage == Some(&ServiceState::Failed) => {
                 Some(request.reply(Kind::Failed))
             }
             // Even a failed device may return, so its fragments are unavailable rather than lost.

@@ -51,7 +51,7 @@ use self::{
     writer::{Build, BuildError},
 };
 use super::{Local, Pace, Peers, Replicas, Shard, Space};
-use crate::store::{Contents, FragmentStore, ReadError, Recovered, device::State};
+use crate::store::{Contents, FragmentStore, ReadError, Recovered, device::ServiceState};
 
 /// The first store tag of the fragment service. The shard's other tags count up from 1.
 pub(super) const TAGS: u64 = 1 << 63;
@@ -157,7 +157,7 @@ impl Fragments {
     }
 
     /// Records the state of the devices for which the store holds `id`. Returns whether `id` is a fragment.
-    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<State>) -> bool {
+    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<ServiceState>) -> bool {
         self.parts.holder.set_outage(id, state)
     }
 

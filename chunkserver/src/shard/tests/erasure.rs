@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tidewater_proto::{
     entry::Payload,
-    erasure::{Base, BaseId, BaseState, ChunkSet, Fragment, Order, Policy, Report, Scheme, Usage},
+    erasure::{
+        Base, BaseId, BaseState, ChunkSet, CodingPolicy, Fragment, Order, Report, Scheme, Usage,
+    },
     geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, ServerId},
     peer::{Action, Refusal, Reply},
@@ -44,7 +46,7 @@ impl Cluster {
         (1..=3).for_each(|id| net.shard(id).command(ShardCommand::FeatureLevel(1)));
         net.commit(|r| {
             r.durability = durability;
-            r.coding.policy = Some(Policy { scheme: SCHEME, cold_after_ms: None });
+            r.coding.policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: None });
         });
         let model = vec![0; (CHUNKS * MIB) as usize];
         let mut cluster = Self { net, model, last_base: 0, usage: Usage::default() };
@@ -243,7 +245,7 @@ fn the_map_survives_restarts_and_reaches_a_learner_that_takes_over() {
 #[test]
 fn an_idle_segment_is_coded_once_it_is_cold_and_a_rewritten_chunk_waits() {
     let mut cluster = Cluster::new(Durability::Sync);
-    let policy = Policy { scheme: SCHEME, cold_after_ms: Some(4_000) };
+    let policy = CodingPolicy { scheme: SCHEME, cold_after_ms: Some(4_000) };
     cluster.net.commit(|r| r.coding.policy = Some(policy));
     cluster.net.run_for(Duration::from_secs(3));
     cluster.write(extent(0, 512), 24);
@@ -368,7 +370,7 @@ fn coding_under_a_policy_waits_for_a_trough_but_an_order_does_not() {
         cluster.net.shard(1).command(ShardCommand::Background(order));
         cluster.net.run_for(Duration::from_millis(100));
         cluster.net.commit(|r| {
-            r.coding.policy = Some(Policy { scheme: SCHEME, cold_after_ms: Some(1_000) });
+            r.coding.policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: Some(1_000) });
             r.coding.order = is_ordered.then_some(Order::Encode { id: 1 });
         });
         for _ in 0..5 {

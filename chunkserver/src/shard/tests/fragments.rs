@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidewater_proto::{
     entry::Payload,
     erasure::{
-        Base, BaseId, BaseState, ChunkSet, Fragment, Location, Order, Policy, Report, Scheme,
+        Base, BaseId, BaseState, ChunkSet, CodingPolicy, Fragment, Location, Order, Report, Scheme,
     },
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent},
@@ -71,7 +71,7 @@ fn written(capacities: &[u64; 8]) -> Net {
         assert!(matches!(net.ask(Action::Write { extent, data }), Reply::Done(_)));
     }
     net.commit(|r| {
-        r.coding.policy = Some(Policy { scheme: SCHEME, cold_after_ms: None });
+        r.coding.policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: None });
         r.coding.order = Some(Order::Encode { id: 1 });
     });
     await_report(&mut net, |report| matches!(report, Report::Wanted { .. }));

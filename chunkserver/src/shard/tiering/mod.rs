@@ -30,7 +30,9 @@ use crate::{
     budget::{Class, Work},
     replica::Time,
     store::{Contents, Destaging, Device, MOVES_MAX, Moves, Reads, Tier},
-    tiering::{Access, ChunkId, Classes, Move, Placement as _, Policy, Rule, SegmentKey, TIERS},
+    tiering::{
+        Access, ChunkId, Classes, Move, Placement as _, Rule, SegmentKey, ShardTiering, TIERS,
+    },
 };
 use backlog::Backlog;
 use regroup::Regroup;
@@ -57,7 +59,7 @@ struct Moving {
 /// A shard's tiering state.
 #[derive(Default)]
 pub(super) struct Tiering {
-    policy: Policy,
+    policy: ShardTiering,
     off: bool,
     /// False until the first orders, because a move could violate a rule.
     may_move: bool,

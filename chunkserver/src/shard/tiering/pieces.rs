@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::{Context, segment_id, space};
 use crate::{
     store::{PieceEvent, piece_slots_for},
-    tiering::{Access, Policy, Source},
+    tiering::{Access, ShardTiering, Source},
 };
 
 /// Enables pieces while the server has a slow device that is neither drained nor failed. They may fill the fastest
 /// tier, as far as the shard's memory allows.
-pub(super) fn enable(policy: &mut Policy, cx: &Context<'_>) {
+pub(super) fn enable(policy: &mut ShardTiering, cx: &Context<'_>) {
     let store = &cx.contents.store;
     let devices = store.devices();
     if !devices
@@ -29,7 +29,12 @@ pub(super) fn enable(policy: &mut Policy, cx: &Context<'_>) {
 }
 
 /// Records a request, and lets its read fill the pieces that the policy chooses.
-pub(super) fn access(policy: &mut Policy, cx: &mut Context<'_>, now: Duration, access: &Access) {
+pub(super) fn access(
+    policy: &mut ShardTiering,
+    cx: &mut Context<'_>,
+    now: Duration,
+    access: &Access,
+) {
     let mut fills = Vec::new();
     policy.access_routed(now, access, cx, |_, source| {
         if let Source::Fill(run) = source {
@@ -43,7 +48,7 @@ pub(super) fn access(policy: &mut Policy, cx: &mut Context<'_>, now: Duration, a
 }
 
 /// Exchanges the changes of both sides. It must follow each fill or load, which may have evicted its own pieces.
-pub(super) fn reconcile(policy: &mut Policy, cx: &mut Context<'_>) {
+pub(super) fn reconcile(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     for event in cx.reads.pieces.take_events() {
         match event {
             PieceEvent::Ready(id) => policy.loaded(id),
@@ -56,14 +61,14 @@ pub(super) fn reconcile(policy: &mut Policy, cx: &mut Context<'_>) {
 }
 
 /// Returns the slots that pieces have no room for.
-pub(super) fn shrink(policy: &mut Policy, cx: &mut Context<'_>) {
+pub(super) fn shrink(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     reconcile(policy, cx);
     cx.reads.pieces.limit(policy.piece_room());
     reconcile(policy, cx);
 }
 
 /// Starts the next load if its device is idle. A miss then waits for one load at most.
-pub(super) fn start_load(policy: &mut Policy, cx: &mut Context<'_>) {
+pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     let Some(chunk) = policy.next_loaded_chunk() else { return };
     let contents = cx.contents;
     let replica_of = |segment| cx.replicas.by_segment.get(&segment_id(segment)).copied();

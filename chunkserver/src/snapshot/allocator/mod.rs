@@ -23,7 +23,7 @@ const VERSION_CHUNKS: Range<u32> = TABLE_CHUNK + 1..INDEX_CHUNKS.start;
 
 /// The state of a chunk of the snapshot area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ChunkUse {
     /// Becomes `Reserved` for a version, or `Used` by a pack or the index.
     Free,
     /// A copy to the chunk is in progress. Becomes `Used`, or `Garbage` if the copy fails or is no longer needed.
@@ -49,18 +49,18 @@ pub(super) struct Allocator {
 
 impl Allocator {
     /// A use takes precedence, so that the assertions notice garbage that is still needed.
-    fn state(&self, chunk: u32, table: &Table) -> State {
+    fn state(&self, chunk: u32, table: &Table) -> ChunkUse {
         let index = INDEX_CHUNKS.start..index_end(table);
         if table.has_version_in(chunk) || index.contains(&chunk) || self.packs.contains(chunk) {
-            State::Used
+            ChunkUse::Used
         } else if self.reserved.contains(&chunk) {
-            State::Reserved
+            ChunkUse::Reserved
         } else if self.sweeping.contains(&chunk) {
-            State::Sweeping
+            ChunkUse::Sweeping
         } else if self.garbage.contains(&chunk) {
-            State::Garbage
+            ChunkUse::Garbage
         } else {
-            State::Free
+            ChunkUse::Free
         }
     }
 
@@ -79,7 +79,7 @@ impl Allocator {
     pub(super) fn reserve_version(&mut self, table: &Table) -> Option<u32> {
         let chunk = self.free_versions(table).next()?;
         self.garbage.remove(&chunk);
-        assert_eq!(self.state(chunk, table), State::Free, "INV-AREA: chunk {chunk} has one use");
+        assert_eq!(self.state(chunk, table), ChunkUse::Free, "INV-AREA: chunk {chunk} has one use");
         self.reserved.insert(chunk);
         Some(chunk)
     }
@@ -90,8 +90,8 @@ impl Allocator {
         let was_reserved = self.reserved.remove(&chunk);
         assert!(was_reserved, "INV-AREA: chunk {chunk} is reserved during its copy");
         match self.state(chunk, table) {
-            State::Used => {}
-            State::Free => {
+            ChunkUse::Used => {}
+            ChunkUse::Free => {
                 self.garbage.insert(chunk);
             }
             state => panic!("INV-AREA: chunk {chunk} became {state:?} during its copy"),
@@ -109,7 +109,7 @@ impl Allocator {
     /// Finds the versions that a deletion or a failover has left without a record.
     pub(super) fn collect_versions(&mut self, table: &Table, stored: &dyn Stored) {
         for chunk in stored.chunks() {
-            let is_needed = matches!(self.state(chunk, table), State::Used | State::Reserved);
+            let is_needed = matches!(self.state(chunk, table), ChunkUse::Used | ChunkUse::Reserved);
             if VERSION_CHUNKS.contains(&chunk) && !is_needed {
                 self.garbage.insert(chunk);
             }
@@ -178,7 +178,7 @@ impl Allocator {
         // Packs are exempt: a corrupt index that is loaded again can name any of them.
         for chunk in self.sweeping.clone().filter(|&chunk| chunk < INDEX_CHUNKS.end) {
             let state = self.state(chunk, table);
-            assert_eq!(state, State::Sweeping, "INV-AREA: swept chunk {chunk} has no use");
+            assert_eq!(state, ChunkUse::Sweeping, "INV-AREA: swept chunk {chunk} has no use");
         }
         let extent = chunks_extent(first, count);
         context.submit(Step::Sweep, Action::Zero { extent, discard: true });

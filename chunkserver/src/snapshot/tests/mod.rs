@@ -124,7 +124,7 @@ fn below_level_2_inherited_chunks_are_copied_up() {
     let zero = Action::Zero { extent: chunks_extent(0, 1), discard: true };
     let mut context =
         Context { may_replace: false, may_use_blocks: false, ..Context::new(&model.replica, 1) };
-    assert_eq!(model.state.judge(&zero, &mut context), Verdict::Answer(Reply::Inherited));
+    assert_eq!(model.state.judge(&zero, &mut context), GateDecision::Answer(Reply::Inherited));
 }
 
 #[test]

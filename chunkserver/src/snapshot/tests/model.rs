@@ -20,8 +20,8 @@ use tidewater_proto::{
 use crate::{
     replica::Time,
     snapshot::{
-        BLOCKS, Context, PACK_CHUNKS, Probe, SegmentSnapshots, Step, Stored, TABLE_CHUNK, Verdict,
-        chunks_extent,
+        BLOCKS, Context, GateDecision, PACK_CHUNKS, Probe, SegmentSnapshots, Step, Stored,
+        TABLE_CHUNK, chunks_extent,
     },
 };
 
@@ -349,25 +349,27 @@ impl Model {
         }
     }
 
-    fn execute(&mut self, request: Request, verdict: Verdict) {
+    fn execute(&mut self, request: Request, verdict: GateDecision) {
         match verdict {
-            Verdict::Pass if matches!(request.action, Action::Read { .. }) => {
+            GateDecision::Pass if matches!(request.action, Action::Read { .. }) => {
                 let reply = self.read(&request.action);
                 self.answered(&request, reply);
             }
             // A write may wait in the replica: for space, a thaw or a compare-and-write.
-            Verdict::Pass if self.is_faulty() || self.is_faulty() => {
+            GateDecision::Pass if self.is_faulty() || self.is_faulty() => {
                 let action = request.action.clone();
                 self.unsequenced.push((Owner::Client(request, None), action));
             }
-            Verdict::Pass => {
+            GateDecision::Pass => {
                 let change = change_of(request.action.clone());
                 self.replica.append(Some(Owner::Client(request, None)), change);
             }
-            Verdict::Substitute(step, io) => self.substitute(request, step, io),
-            Verdict::Wait => self.waiting.push(request),
-            Verdict::Answer(reply) => self.answered(&request, reply),
-            Verdict::Probe(probe, io) => self.unsequenced.push((Owner::Reader(probe, request), io)),
+            GateDecision::Substitute(step, io) => self.substitute(request, step, io),
+            GateDecision::Wait => self.waiting.push(request),
+            GateDecision::Answer(reply) => self.answered(&request, reply),
+            GateDecision::Probe(probe, io) => {
+                self.unsequenced.push((Owner::Reader(probe, request), io))
+            }
         }
     }
 
@@ -665,15 +667,15 @@ impl Model {
             let verdict = self.call(|state, context| {
                 context.has_block_maps = has_block_maps;
                 match state.judge(action, context) {
-                    Verdict::Probe(probe, _) => {
+                    GateDecision::Probe(probe, _) => {
                         state.probed(action, probe, Reply::Differs, context)
                     }
                     verdict => verdict,
                 }
             });
             match verdict {
-                Verdict::Answer(reply) => return reply,
-                Verdict::Wait => self.drain(),
+                GateDecision::Answer(reply) => return reply,
+                GateDecision::Wait => self.drain(),
                 other => panic!("{other:?}"),
             }
         }

@@ -14,11 +14,11 @@ type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 #[derive(Debug)]
 pub struct SimCatalog {
     clock: Arc<SimClock>,
-    state: Mutex<State>,
+    state: Mutex<SimulatedRows>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct SimulatedRows {
     rows: Rows,
     /// The batch interrupted by the power loss.
     unsure: Option<Batch>,
@@ -42,7 +42,7 @@ impl SimCatalog {
         Self { clock: clock.clone(), state: Mutex::new(state) }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, SimulatedRows> {
         self.state.lock().expect("lock is not poisoned")
     }
 }

@@ -20,7 +20,7 @@ use tidewater_proto::{
 use super::{
     Changed, Fault, Put,
     mixed::{self, Mixed},
-    plan::{HDD, NVME, Plan, is_scattered, plan, written},
+    plan::{ChunkPlan, HDD, NVME, is_scattered, plan, written},
     read_best_effort, spare_chunks,
     writes::Writes,
 };
@@ -208,8 +208,8 @@ impl<'a> Pending<'a> {
         // On a rate-limited device, each operation that a mixed slot saves is one more for clients.
         let mixes = self.mixes(replica) || !device.is_some_and(Device::is_unlimited);
         match (plan(row.as_ref(), over, cost), row) {
-            (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
-            (Plan::InPlace, Some(row)) if is_replayed || written(over).next().is_none() => {
+            (ChunkPlan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
+            (ChunkPlan::InPlace, Some(row)) if is_replayed || written(over).next().is_none() => {
                 let spots = (mixes && is_scattered(over, NVME)).then(|| self.spots(&row, over));
                 let row = match spots.flatten() {
                     Some(spots) => self.mix(replica, chunk, row, over, spots),
@@ -217,10 +217,10 @@ impl<'a> Pending<'a> {
                 };
                 self.put_row(replica, chunk, &row);
             }
-            (Plan::InPlace | Plan::Merge, Some(row)) => match self.spots(&row, over) {
+            (ChunkPlan::InPlace | ChunkPlan::Merge, Some(row)) => match self.spots(&row, over) {
                 Some(spots) => {
                     let whole = self.merge(&row, over)?;
-                    if plan(Some(&row), &whole, NVME) == Plan::Remove {
+                    if plan(Some(&row), &whole, NVME) == ChunkPlan::Remove {
                         self.remove(replica, chunk, &row, over.changed);
                     } else {
                         let row = self.mix(replica, chunk, row, &whole, spots);
@@ -229,10 +229,10 @@ impl<'a> Pending<'a> {
                 }
                 None => self.fresh(replica, chunk, Some(&row), over)?,
             },
-            (Plan::InPlace | Plan::Merge, None) => {
+            (ChunkPlan::InPlace | ChunkPlan::Merge, None) => {
                 unreachable!("these plans require an existing row")
             }
-            (Plan::Fresh, row) => self.fresh(replica, chunk, row.as_ref(), over)?,
+            (ChunkPlan::Fresh, row) => self.fresh(replica, chunk, row.as_ref(), over)?,
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
 pub(crate) use moves::{Buffer, Move, Mover, Progress, Staged, Staging};
 pub(crate) use plan::hdd_time;
-use plan::{NVME, Plan, plan};
+use plan::{ChunkPlan, NVME, plan};
 use shortage::Shortage;
 
 /// Maximum slots that a round allocates or frees between catalog commits.
@@ -362,7 +362,7 @@ impl Destager {
                 let is_gone = |(chunk, row): &mut (u32, Option<ChunkRow>)| {
                     row.is_some()
                         && !sources.contains(&(*replica, *chunk))
-                        && plan(row.as_ref(), over(*chunk), NVME) == Plan::Remove
+                        && plan(row.as_ref(), over(*chunk), NVME) == ChunkPlan::Remove
                 };
                 for (chunk, row) in chunks.extract_if(.., is_gone) {
                     pending.destage(*replica, chunk, row, over(chunk), false)?;

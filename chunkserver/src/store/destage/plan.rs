@@ -26,7 +26,7 @@ pub(crate) const HDD: Cost = Cost { operation_ns: 5_000_000, kilobyte_ns: 6_000 
 
 /// How a chunk is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plan {
+pub(crate) enum ChunkPlan {
     /// The chunk contains only holes and is deleted.
     Remove,
     /// Changed blocks overwrite the old ones.
@@ -38,21 +38,21 @@ pub(crate) enum Plan {
 }
 
 /// Chooses the cheapest safe way to write `over`, given the chunk's current `row`.
-pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> Plan {
+pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> ChunkPlan {
     let stays =
         |block: u16| !over.zeroed && row.is_some_and(|row| row.sums[usize::from(block)].is_some());
     let blocks = row.map_or(0, |row| row.sums.len() as u16);
     let is_gone = |block| matches!(over.blocks.get(&block), Some(BlockOverlay::Zero));
     if !over.has_data() && !(0..blocks).any(|block| stays(block) && !is_gone(block)) {
-        return Plan::Remove;
+        return ChunkPlan::Remove;
     }
     let partial = over.blocks.values().any(|block| matches!(block, BlockOverlay::Partial(_)));
     let own_slot = row.is_some_and(|row| row.place.is_some() && row.references == 1);
     match in_place_ns(over, cost) <= fresh_ns(cost) {
-        _ if !own_slot || over.zeroed => Plan::Fresh,
-        false => Plan::Fresh,
-        true if partial => Plan::Merge,
-        true => Plan::InPlace,
+        _ if !own_slot || over.zeroed => ChunkPlan::Fresh,
+        false => ChunkPlan::Fresh,
+        true if partial => ChunkPlan::Merge,
+        true => ChunkPlan::InPlace,
     }
 }
 
@@ -127,16 +127,20 @@ mod tests {
 
     #[test]
     fn few_whole_blocks_go_in_place_and_many_to_a_fresh_slot() {
-        assert_eq!(plan(Some(&row()), &whole([3, 9].into_iter()), NVME), Plan::InPlace);
-        assert_eq!(plan(Some(&row()), &whole((0..200).step_by(2)), NVME), Plan::InPlace);
-        assert_eq!(plan(Some(&row()), &whole((0..256).step_by(2)), NVME), Plan::Fresh);
-        assert_eq!(plan(Some(&row()), &whole(0..256), NVME), Plan::InPlace, "one run, no read");
+        assert_eq!(plan(Some(&row()), &whole([3, 9].into_iter()), NVME), ChunkPlan::InPlace);
+        assert_eq!(plan(Some(&row()), &whole((0..200).step_by(2)), NVME), ChunkPlan::InPlace);
+        assert_eq!(plan(Some(&row()), &whole((0..256).step_by(2)), NVME), ChunkPlan::Fresh);
+        assert_eq!(
+            plan(Some(&row()), &whole(0..256), NVME),
+            ChunkPlan::InPlace,
+            "one run, no read"
+        );
     }
 
     #[test]
     fn a_rotating_disk_rewrites_the_chunk_to_save_seeks() {
-        assert_eq!(plan(Some(&row()), &whole((0..8).step_by(2)), HDD), Plan::InPlace);
-        assert_eq!(plan(Some(&row()), &whole((0..10).step_by(2)), HDD), Plan::Fresh);
+        assert_eq!(plan(Some(&row()), &whole((0..8).step_by(2)), HDD), ChunkPlan::InPlace);
+        assert_eq!(plan(Some(&row()), &whole((0..10).step_by(2)), HDD), ChunkPlan::Fresh);
     }
 
     #[test]
@@ -160,26 +164,26 @@ mod tests {
     fn a_part_of_a_block_is_merged_and_a_new_or_a_shared_chunk_goes_to_a_fresh_slot() {
         let mut part = whole([3].into_iter());
         part.blocks.insert(4, BlockOverlay::Partial(Box::default()));
-        assert_eq!(plan(Some(&row()), &part, NVME), Plan::Merge);
-        assert_eq!(plan(None, &part, NVME), Plan::Fresh);
+        assert_eq!(plan(Some(&row()), &part, NVME), ChunkPlan::Merge);
+        assert_eq!(plan(None, &part, NVME), ChunkPlan::Fresh);
         let mut many = whole((0..256).step_by(2));
         many.blocks.insert(5, BlockOverlay::Partial(Box::default()));
-        assert_eq!(plan(Some(&row()), &many, NVME), Plan::Fresh);
-        assert_eq!(plan(None, &whole([3].into_iter()), NVME), Plan::Fresh);
+        assert_eq!(plan(Some(&row()), &many, NVME), ChunkPlan::Fresh);
+        assert_eq!(plan(None, &whole([3].into_iter()), NVME), ChunkPlan::Fresh);
         let shared = ChunkRow { references: 2, ..row() };
-        assert_eq!(plan(Some(&shared), &whole([3].into_iter()), NVME), Plan::Fresh);
+        assert_eq!(plan(Some(&shared), &whole([3].into_iter()), NVME), ChunkPlan::Fresh);
         let zeroed = ChunkOverlay { zeroed: true, ..whole([3].into_iter()) };
-        assert_eq!(plan(Some(&row()), &zeroed, NVME), Plan::Fresh);
+        assert_eq!(plan(Some(&row()), &zeroed, NVME), ChunkPlan::Fresh);
     }
 
     #[test]
     fn a_chunk_of_holes_is_removed() {
         let zeroed = ChunkOverlay { zeroed: true, ..ChunkOverlay::default() };
-        assert_eq!(plan(Some(&row()), &zeroed, NVME), Plan::Remove);
-        assert_eq!(plan(None, &zeroed, NVME), Plan::Remove);
+        assert_eq!(plan(Some(&row()), &zeroed, NVME), ChunkPlan::Remove);
+        assert_eq!(plan(None, &zeroed, NVME), ChunkPlan::Remove);
         let blocks = (0..256).map(|b| (b, BlockOverlay::Zero)).collect();
         let all = ChunkOverlay { blocks, ..ChunkOverlay::default() };
-        assert_eq!(plan(Some(&row()), &all, NVME), Plan::Remove);
+        assert_eq!(plan(Some(&row()), &all, NVME), ChunkPlan::Remove);
     }
 
     #[test]
@@ -188,11 +192,11 @@ mod tests {
         sectors[3] = Some(Bytes::from(vec![0; 512]));
         let blocks = (0..256).map(|b| (b, BlockOverlay::Partial(sectors.clone()))).collect();
         let part = ChunkOverlay { blocks, ..ChunkOverlay::default() };
-        assert_eq!(plan(None, &part, NVME), Plan::Remove);
-        assert_ne!(plan(Some(&row()), &part, NVME), Plan::Remove);
+        assert_eq!(plan(None, &part, NVME), ChunkPlan::Remove);
+        assert_ne!(plan(Some(&row()), &part, NVME), ChunkPlan::Remove);
         sectors[4] = Some(Bytes::from(vec![1; 512]));
         let blocks = [(0, BlockOverlay::Partial(sectors))].into();
         let data = ChunkOverlay { blocks, ..ChunkOverlay::default() };
-        assert_eq!(plan(None, &data, NVME), Plan::Fresh);
+        assert_eq!(plan(None, &data, NVME), ChunkPlan::Fresh);
     }
 }

@@ -13,7 +13,7 @@ const REPORTED_MAX: Duration = Duration::from_millis(200);
 /// A device's busy-time counter, shared by all shards under a briefly held lock.
 #[derive(Debug)]
 pub(crate) struct BusyTime {
-    state: Mutex<State>,
+    state: Mutex<BusyCounters>,
     time: Arc<dyn HostTime>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Totals {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BusyCounters {
     in_flight: u32,
     /// The time up to which `totals` is complete.
     updated: Duration,
@@ -90,7 +90,7 @@ impl BusyTime {
         self.advance().totals
     }
 
-    fn advance(&self) -> MutexGuard<'_, State> {
+    fn advance(&self) -> MutexGuard<'_, BusyCounters> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.time.now();
         let passed = now.saturating_sub(state.updated);

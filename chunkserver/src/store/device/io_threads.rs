@@ -23,12 +23,12 @@ pub(super) struct IoThreads {
 
 #[derive(Default)]
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     ready: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     tasks: VecDeque<Task>,
     threads: Vec<JoinHandle<()>>,
     idle: usize,
@@ -72,14 +72,14 @@ impl IoThreads {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().expect("lock is not poisoned")
     }
 
     fn next(&self) -> Option<Task> {
         let mut state = self.lock();
         state.idle += 1;
-        let is_waiting = |state: &mut State| state.tasks.is_empty() && !state.is_closed;
+        let is_waiting = |state: &mut PoolState| state.tasks.is_empty() && !state.is_closed;
         let mut state = self.ready.wait_while(state, is_waiting).expect("lock is not poisoned");
         state.idle -= 1;
         state.tasks.pop_front()

@@ -62,7 +62,7 @@ use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
 use service::Service;
-pub(crate) use service::{InFlight, State};
+pub(crate) use service::{InFlight, ServiceState};
 use sharing::SharedScheduler;
 pub(crate) use slot_file::SlotFile;
 use slot_file::check_header;
@@ -385,12 +385,12 @@ impl Device {
 
     /// Whether a write or sync has failed, or a pause has lasted too long, and the device has not recovered since.
     pub fn has_failed(&self) -> bool {
-        self.service.state() == State::Failed
+        self.service.state() == ServiceState::Failed
     }
 
     /// Whether the device is neither paused nor failed.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.service.state() == State::InService
+        self.service.state() == ServiceState::InService
     }
 
     /// Must be held from a write until its sync, so that the sync fails if the device has left service in between. The kernel

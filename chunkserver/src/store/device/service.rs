@@ -9,7 +9,7 @@ use crate::store::disk::DiskError;
 
 /// The states of a device, best first. A slow device is still in service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum State {
+pub(crate) enum ServiceState {
     InService,
     /// The disk does not respond. Its replicas keep their data.
     Paused,
@@ -43,8 +43,9 @@ impl Service {
         Arc::new(Self { device: device.to_owned(), ..Self::default() })
     }
 
-    pub(crate) fn state(&self) -> State {
-        [State::InService, State::Paused, State::Failed][usize::from(self.state.load(SeqCst))]
+    pub(crate) fn state(&self) -> ServiceState {
+        [ServiceState::InService, ServiceState::Paused, ServiceState::Failed]
+            [usize::from(self.state.load(SeqCst))]
     }
 
     /// Counts the changes of state, so that an observer also notices an outage that is already over.
@@ -61,7 +62,11 @@ impl Service {
         // The count rises before the check, so a test that follows a pause cannot miss this operation.
         self.in_flight.fetch_add(1, SeqCst);
         let admitted = InFlight(Arc::clone(self));
-        if self.state() == State::InService { Ok(admitted) } else { Err(DiskError::Abandoned) }
+        if self.state() == ServiceState::InService {
+            Ok(admitted)
+        } else {
+            Err(DiskError::Abandoned)
+        }
     }
 
     pub(super) fn is_drained(&self) -> bool {
@@ -69,13 +74,13 @@ impl Service {
     }
 
     pub(crate) fn pause(&self, reason: &str) {
-        if self.worsen(State::Paused) {
+        if self.worsen(ServiceState::Paused) {
             tracing::warn!(device = %self.device, reason, "device is paused");
         }
     }
 
     pub(crate) fn fail(&self, reason: &str) {
-        if self.worsen(State::Failed) {
+        if self.worsen(ServiceState::Failed) {
             tracing::error!(device = %self.device, reason, "device is out of service");
         }
     }
@@ -84,13 +89,13 @@ impl Service {
     pub(super) fn write_failed(&self, error: &DiskError) {
         if matches!(error, DiskError::Abandoned) {
             self.pause("an operation has not returned");
-        } else if self.worsen(State::Failed) {
+        } else if self.worsen(ServiceState::Failed) {
             let error = error as &dyn std::error::Error;
             tracing::error!(device = %self.device, error, "device is out of service");
         }
     }
 
-    fn worsen(&self, state: State) -> bool {
+    fn worsen(&self, state: ServiceState) -> bool {
         let is_worse = self.state.fetch_max(state as u8, SeqCst) < state as u8;
         if is_worse {
             self.passed_tests.store(0, SeqCst);
@@ -100,9 +105,12 @@ impl Service {
     }
 
     /// Returns the device to service, unless it has left the state in which it was `tested`. No test may be running.
-    pub(crate) fn resume(&self, tested: State) {
+    pub(crate) fn resume(&self, tested: ServiceState) {
         self.passed_tests.store(0, SeqCst);
-        if self.state.compare_exchange(tested as u8, State::InService as u8, SeqCst, SeqCst).is_ok()
+        if self
+            .state
+            .compare_exchange(tested as u8, ServiceState::InService as u8, SeqCst, SeqCst)
+            .is_ok()
         {
             self.changes.fetch_add(1, SeqCst);
             tracing::warn!(device = %self.device, "device is back in service");

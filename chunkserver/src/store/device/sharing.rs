@@ -18,24 +18,25 @@ const NO_VOLUME: u64 = 0;
 
 #[derive(Debug)]
 pub(crate) struct SharedScheduler {
-    state: Mutex<State>,
+    state: Mutex<SchedulerAndWakers>,
     /// Mirrors [`Scheduler::sole_volume`], so that uncontended requests take no lock.
     sole_volume: AtomicU64,
 }
 
 #[derive(Debug)]
-struct State {
+struct SchedulerAndWakers {
     scheduler: Scheduler,
     wakers: BTreeMap<usize, Arc<Notify>>,
 }
 
 impl SharedScheduler {
     pub(super) fn new(is_quick: bool) -> Self {
-        let state = State { scheduler: Scheduler::new(is_quick), wakers: BTreeMap::new() };
+        let state =
+            SchedulerAndWakers { scheduler: Scheduler::new(is_quick), wakers: BTreeMap::new() };
         Self { state: Mutex::new(state), sole_volume: AtomicU64::new(NO_VOLUME) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SchedulerAndWakers> {
         self.state.lock().expect("lock is not poisoned")
     }
 
@@ -65,7 +66,7 @@ impl SharedScheduler {
         change: impl FnOnce(&mut Scheduler) -> T,
     ) -> T {
         let mut state = self.lock();
-        let State { scheduler, wakers } = &mut *state;
+        let SchedulerAndWakers { scheduler, wakers } = &mut *state;
         let result = change(scheduler);
         self.sole_volume.store(scheduler.sole_volume().map_or(NO_VOLUME, |id| id.0), Relaxed);
         for direction in [Direction::Read, Direction::Write] {

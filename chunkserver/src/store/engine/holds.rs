@@ -20,7 +20,7 @@ use super::{Completion, Mapped, Recovered, Replica, ShardStore, Ticket};
 use crate::store::{
     deadline::Begun,
     destage::{Checkpoint, ChunkCounts, Job},
-    device::State,
+    device::ServiceState,
 };
 
 /// A shard's held replicas and fragments.
@@ -82,9 +82,10 @@ impl ShardStore {
     }
 
     /// The state of the worst device of a held replica.
-    pub(crate) fn held_state(&self, replica: ReplicaId) -> Option<State> {
-        let state =
-            |&id| self.contents.store.device(id).map_or(State::Failed, |d| d.service.state());
+    pub(crate) fn held_state(&self, replica: ReplicaId) -> Option<ServiceState> {
+        let state = |&id| {
+            self.contents.store.device(id).map_or(ServiceState::Failed, |d| d.service.state())
+        };
         self.holds.held.get(&replica)?.devices.iter().map(state).max()
     }
 
@@ -198,7 +199,7 @@ impl ShardStore {
     /// Takes the next step to end a hold. At the end, returns the replica as a restart would find it: the caller applies its
     /// committed entries, or, if it was rewound, [takes it up](Self::take_up) as any damaged replica.
     pub(crate) fn return_held(&mut self, replica: ReplicaId) -> Option<Recovered> {
-        self.held_state(replica).filter(|state| *state == State::InService)?;
+        self.held_state(replica).filter(|state| *state == ServiceState::InService)?;
         let hold = self.holds.held.get_mut(&replica)?;
         // The returned entries count as durable, and an old read must not complete on the new state.
         if hold.is_incomplete

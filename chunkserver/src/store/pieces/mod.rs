@@ -26,8 +26,8 @@ use super::{
 };
 use crate::tiering::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run, SegmentKey};
 use cells::Cells;
+pub(crate) use plan::BlockSources;
 use plan::Hit;
-pub(crate) use plan::Plan;
 use slots::{Cell, SlotId, Task, Write, Writer};
 pub(crate) use slots::{PieceSlots, Written};
 
@@ -36,7 +36,7 @@ const PIECE_BLOCKS: usize = (PIECE_BYTES / BLOCK_BYTES) as usize;
 const UNWRITTEN_MAX: usize = 128;
 
 #[derive(Debug)]
-enum State {
+enum PieceState {
     Wanted,
     Filling {
         fill: u64,
@@ -72,7 +72,7 @@ pub(super) enum Route {
 pub(crate) struct Pieces {
     store: Arc<Store>,
     shard: u32,
-    states: BTreeMap<PieceId, State>,
+    states: BTreeMap<PieceId, PieceState>,
     cells: Cells,
     /// `None` on a server without a slow tier.
     writer: Option<WorkerPool<Writer>>,
@@ -112,13 +112,13 @@ impl Pieces {
     pub(crate) fn want(&mut self, run: &Run) {
         assert!(self.writer.is_some(), "only a server with a slow tier has pieces");
         for id in run.ids() {
-            self.states.entry(id).or_insert(State::Wanted);
+            self.states.entry(id).or_insert(PieceState::Wanted);
         }
     }
 
     /// Drops a piece that the policy has evicted.
     pub(crate) fn remove(&mut self, id: PieceId) {
-        if let Some(State::Ready { cell, .. }) = self.states.remove(&id)
+        if let Some(PieceState::Ready { cell, .. }) = self.states.remove(&id)
             && self.cells.free(cell)
         {
             self.give(Task::Release(cell.slot));
@@ -156,7 +156,7 @@ impl Pieces {
     /// The id of the device that has the first of these pieces, if all of them are ready.
     pub(super) fn device_of(&self, run: &Run) -> Option<u16> {
         let cell = |id| match self.states.get(&id) {
-            Some(State::Ready { cell, .. }) => Some(*cell),
+            Some(PieceState::Ready { cell, .. }) => Some(*cell),
             _ => None,
         };
         let first = cell(run.ids().next()?)?;
@@ -174,13 +174,13 @@ impl Pieces {
         for blocks in job.blocks.chunk_by(|a, b| piece_of(a) == piece_of(b)) {
             let number = piece_of(&blocks[0]);
             match self.states.get(&piece(number)) {
-                Some(State::Wanted) => needs_fill = true,
-                Some(State::Filling { .. }) if may_wait => must_wait = true,
-                Some(State::Ready { fill, cell, buffer }) => {
+                Some(PieceState::Wanted) => needs_fill = true,
+                Some(PieceState::Filling { .. }) if may_wait => must_wait = true,
+                Some(PieceState::Ready { fill, cell, buffer }) => {
                     let buffer = buffer.as_deref().cloned();
                     hits.push(Hit { number, fill: *fill, cell: *cell, buffer });
                 }
-                Some(State::Filling { .. }) | None => return Route::Device(job),
+                Some(PieceState::Filling { .. }) | None => return Route::Device(job),
             }
         }
         if must_wait {
@@ -190,7 +190,8 @@ impl Pieces {
         let fill = if needs_fill { self.begin_fill(base) } else { 0..0 };
         hits.retain(|hit| !fill.contains(&hit.number));
         let is_hit = fill.is_empty();
-        job.plan = Some(Box::new(Plan { base, id: self.last_fill, fill, filled: None, hits }));
+        job.plan =
+            Some(Box::new(BlockSources { base, id: self.last_fill, fill, filled: None, hits }));
         if is_hit { Route::Flash(job) } else { Route::Device(job) }
     }
 
@@ -200,8 +201,8 @@ impl Pieces {
         let end = PieceId { piece: base.piece + CHUNK_PIECES, ..base };
         let mut fill: Option<Range<usize>> = None;
         for (id, state) in self.states.range_mut(base..end) {
-            if matches!(state, State::Wanted) {
-                *state = State::Filling { fill: self.last_fill };
+            if matches!(state, PieceState::Wanted) {
+                *state = PieceState::Filling { fill: self.last_fill };
                 let number = (id.piece - base.piece) as usize;
                 fill = Some(fill.map_or(number, |fill| fill.start)..number + 1);
             }
@@ -211,13 +212,13 @@ impl Pieces {
     }
 
     /// Ends a plan whose blocks have been verified or not, and returns whether the job may use them.
-    pub(super) fn finish(&mut self, plan: &Plan, is_verified: bool) -> bool {
+    pub(super) fn finish(&mut self, plan: &BlockSources, is_verified: bool) -> bool {
         let mut is_served = is_verified;
         let has_fill_failed = !plan.fill.is_empty() && plan.filled.is_none();
         for hit in &plan.hits {
             let id = plan.piece(hit.number);
             let state = self.states.get(&id);
-            if !matches!(state, Some(State::Ready { fill, .. }) if *fill == hit.fill) {
+            if !matches!(state, Some(PieceState::Ready { fill, .. }) if *fill == hit.fill) {
                 // The cell may have passed to another volume during the read.
                 is_served &= hit.buffer.is_some();
             } else if !is_verified && !has_fill_failed {
@@ -227,7 +228,8 @@ impl Pieces {
         self.fills_in_flight -= usize::from(!plan.fill.is_empty());
         for (at, number) in (0..).step_by(PIECE_BYTES as usize).zip(plan.fill.clone()) {
             let id = plan.piece(number);
-            if !matches!(self.states.get(&id), Some(State::Filling { fill }) if *fill == plan.id) {
+            if !matches!(self.states.get(&id), Some(PieceState::Filling { fill }) if *fill == plan.id)
+            {
                 continue;
             }
             match plan.filled.as_ref().filter(|_| self.unwritten < UNWRITTEN_MAX) {
@@ -246,7 +248,7 @@ impl Pieces {
     fn write(&mut self, piece: PieceId, fill: u64, data: Bytes) {
         let (cell, is_first) = self.cells.take(piece);
         let buffer = Some(Box::new(data.clone()));
-        self.states.insert(piece, State::Ready { fill, cell, buffer });
+        self.states.insert(piece, PieceState::Ready { fill, cell, buffer });
         self.events.push(PieceEvent::Ready(piece));
         self.unwritten += 1;
         self.give(Task::Write(Write { piece, fill, cell, is_first, data }));
@@ -256,7 +258,7 @@ impl Pieces {
         self.unwritten -= 1;
         let Some(device) = written.device else { return self.lose_slot(written.cell.slot) };
         self.cells.set_device(written.cell.slot, device);
-        if let Some(State::Ready { fill, buffer, .. }) = self.states.get_mut(&written.piece)
+        if let Some(PieceState::Ready { fill, buffer, .. }) = self.states.get_mut(&written.piece)
             && *fill == written.fill
         {
             *buffer = None;

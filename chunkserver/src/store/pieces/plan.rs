@@ -35,7 +35,7 @@ pub(super) struct Hit {
 
 /// Where a job gets its blocks.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct BlockSources {
     /// The first piece of the job's chunk.
     pub(super) base: PieceId,
     /// Identifies the fill.
@@ -48,7 +48,7 @@ pub(crate) struct Plan {
     pub(super) hits: Vec<Hit>,
 }
 
-impl Plan {
+impl BlockSources {
     pub(super) fn piece(&self, number: usize) -> PieceId {
         PieceId { piece: self.base.piece + number as u32, ..self.base }
     }

@@ -17,7 +17,7 @@ use crate::store::{
     device::{Device, DeviceError},
     directory::Store,
     executor::Worker,
-    pieces::Plan,
+    pieces::BlockSources,
     read::row::CachedRow,
 };
 
@@ -45,7 +45,7 @@ pub(crate) struct Job {
     /// Mark corrupt blocks as lost instead of failing the job.
     pub(crate) lossy: bool,
     /// Set if pieces supply the blocks.
-    pub(crate) plan: Option<Box<Plan>>,
+    pub(crate) plan: Option<Box<BlockSources>>,
 }
 
 impl Job {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Claim, Move, Policy, moves::QUEUE_SECONDS};
+use super::{Claim, Move, ShardTiering, moves::QUEUE_SECONDS};
 use crate::tiering::{
     Benefit, Timing,
     heat::{AHEAD, Heat, MOVING, QUEUED, Ticks},
@@ -12,7 +12,7 @@ use crate::tiering::{
 /// Guesses that may wait for a move. The oldest is dropped.
 const GUESSES_MAX: usize = 32;
 
-impl Policy {
+impl ShardTiering {
     /// Passes a read of a chunk to the model of the slowest tier, and charges the guess that delays it.
     pub(super) fn time_read(
         &mut self,

@@ -102,7 +102,7 @@ enum Claim {
 
 /// The tiering state of one shard.
 #[derive(Debug)]
-pub struct Policy {
+pub struct ShardTiering {
     table: Table,
     volumes: BTreeMap<u64, Volume>,
     classes: Classes,
@@ -144,14 +144,14 @@ pub struct Policy {
     surveys: u64,
 }
 
-impl Default for Policy {
+impl Default for ShardTiering {
     /// Expects a promotion to take 50 ms until one has been measured.
     fn default() -> Self {
         Self::new(Duration::from_millis(50))
     }
 }
 
-impl Policy {
+impl ShardTiering {
     /// Creates a policy that expects a promotion to take `delay`.
     pub fn new(delay: Duration) -> Self {
         Self {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Claim, Move, Policy};
+use super::{Claim, Move, ShardTiering};
 use crate::tiering::{
     TIERS,
     classes::features,
@@ -19,14 +19,14 @@ use crate::tiering::{
 pub(super) const QUEUE_SECONDS: f32 = 5.0;
 /// Listed victims that are scored again for each eviction.
 const VICTIMS_COMPARED: usize = 16;
-/// Candidates that one call of [`Policy::choose_move`] may reject.
+/// Candidates that one call of [`ShardTiering::choose_move`] may reject.
 const ATTEMPTS: usize = 32;
 /// A miss may evict a chunk of up to this many times its priority, because further accesses usually follow.
 const RECENCY_BONUS: f32 = 2.0;
 /// A volume with this many times the weight of another keeps its hot chunks unless they are clearly less frequent.
 const OUTRANKING_WEIGHT: f32 = 1.5;
 
-impl Policy {
+impl ShardTiering {
     /// Returns the next move, and the eviction that must start with it. Guesses keep waiting unless `may_guess`. The
     /// caller must first refresh the free space of each tier.
     pub(crate) fn choose_move(

@@ -1,11 +1,11 @@
 //! Connects the [pieces](crate::tiering::pieces) to the policy for chunks.
 //!
-//! A driver with pieces records requests with [`Policy::access_routed`], and counts the slots of pieces as spare in
-//! [`Policy::set_rooms`]. After each request, move and load, it frees the pieces that the policy has dropped.
+//! A driver with pieces records requests with [`ShardTiering::access_routed`], and counts the slots of pieces as spare in
+//! [`ShardTiering::set_rooms`]. After each request, move and load, it frees the pieces that the policy has dropped.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Access, Policy};
+use super::{Access, ShardTiering};
 use crate::tiering::{
     heat::{AHEAD, Heat, MOVING},
     pieces::{PieceId, Pieces, Reader, Run, Source},
@@ -25,7 +25,7 @@ fn stays_on(table: &Table, tier: usize, id: ChunkId) -> bool {
 
 /// Decides whether a chunk is cached as pieces or promoted whole.
 ///
-/// This is separate from [`Policy`] because the survey needs the decision while it mutably borrows the chunk table.
+/// This is separate from [`ShardTiering`] because the survey needs the decision while it mutably borrows the chunk table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PieceScope {
     slowest: usize,
@@ -51,7 +51,7 @@ impl PieceScope {
     }
 }
 
-impl Policy {
+impl ShardTiering {
     /// Lets pieces use up to `slots` chunk slots of the fastest tier, which also bounds their memory.
     pub(crate) fn enable_pieces(&mut self, slots: u64) {
         self.pieces = Some(Box::new(Pieces::new(slots, self.waits.timing)));

@@ -4,8 +4,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     super::{
-        Access, ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, Timing, fit,
-        pieces::Source,
+        Access, ChunkId, Location, Move, Placement, Room, Rule, SegmentKey, ShardTiering, Timing,
+        fit, pieces::Source,
     },
     Contender, FastTier, Request, TICK,
 };
@@ -49,7 +49,7 @@ impl Placement for Initial<'_> {
 }
 
 pub(super) struct Production<'a> {
-    pub(super) policy: Policy,
+    pub(super) policy: ShardTiering,
     initial: Initial<'a>,
     capacity: u64,
     /// Promotions in flight, with the times at which they end and began.
@@ -66,7 +66,7 @@ pub(super) struct Production<'a> {
 
 impl<'a> Production<'a> {
     pub(super) fn new(ids: &'a [ChunkId], capacity: usize, delay: Duration, rule: Rule) -> Self {
-        let mut policy = Policy::new(delay);
+        let mut policy = ShardTiering::new(delay);
         let mut initial = Initial { ids, is_listed: false };
         for id in ids {
             policy.add_segment(id.segment);

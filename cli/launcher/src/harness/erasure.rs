@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidewater_client::MetaError;
 use tidewater_proto::{
-    erasure::{Base, Coding, Policy, Scheme},
+    erasure::{Base, Coding, CodingPolicy, Scheme},
     ids::{SegmentId, VolumeId},
     rpc,
 };
@@ -80,7 +80,7 @@ impl Cluster {
         scheme: Scheme,
         limit: Duration,
     ) -> Result<rpc::CodingStatus, ClusterError> {
-        let policy = Some(Policy { scheme, cold_after_ms: None }.into());
+        let policy = Some(CodingPolicy { scheme, cold_after_ms: None }.into());
         let request = rpc::SetErasurePolicyRequest { volume: volume.to_owned(), policy };
         self.block_on(self.control().set_erasure_policy(request))?;
         let request = rpc::EncodeVolumeRequest { volume: volume.to_owned() };

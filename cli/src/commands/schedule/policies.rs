@@ -37,7 +37,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 const RECORDED_MAX: usize = 8;
 
 /// A policy as of one search.
-struct Policy {
+struct FoundPolicy {
     mark: PolicyMark,
     /// The ids of its latest backups, which identify its repository.
     recorded: Vec<String>,
@@ -45,7 +45,7 @@ struct Policy {
 
 /// Volumes whose newest snapshots were taken at one instant.
 struct Cut {
-    policy: Rc<Policy>,
+    policy: Rc<FoundPolicy>,
     volumes: Vec<rpc::PolicyVolume>,
 }
 
@@ -113,7 +113,7 @@ fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Cu
     let mut recorded: Vec<_> = volumes.iter().filter(|volume| !volume.backup.is_empty()).collect();
     recorded.sort_by_key(|volume| Reverse(volume.backup_snapshot_id));
     let recorded = recorded.iter().take(RECORDED_MAX).map(|volume| volume.backup.clone()).collect();
-    let policy = Rc::new(Policy { mark, recorded });
+    let policy = Rc::new(FoundPolicy { mark, recorded });
 
     let mut cuts = BTreeMap::<_, Vec<_>>::new();
     for volume in volumes {
@@ -206,7 +206,7 @@ async fn sources(cluster: &Cluster, cut: &Cut) -> Result<Option<Sources>, MetaEr
 }
 
 /// Opens the repository for writing. Fails if the one with the policy's backups has vanished or been replaced.
-async fn open(schedule: &Schedule, policy: &Policy) -> Result<Rc<Repository>, Failure> {
+async fn open(schedule: &Schedule, policy: &FoundPolicy) -> Result<Rc<Repository>, Failure> {
     if policy.recorded.is_empty() {
         return Ok(schedule.own_repository().await?.0);
     }

@@ -15,7 +15,7 @@ use super::{
     worker::{self, warn, watched},
 };
 use crate::{
-    commands::standby::{self, Plan, Scope, Update},
+    commands::standby::{self, Scope, Update, UpdatePlan},
     failure::Failure,
 };
 
@@ -95,7 +95,7 @@ pub(super) async fn serve(schedule: &Schedule) {
 }
 
 /// The standbys that the plan has yet to create. Forgets the refusals of all others.
-fn missing(plan: &Plan, refusals: &mut BTreeMap<String, String>) -> Vec<rpc::StandbyProblem> {
+fn missing(plan: &UpdatePlan, refusals: &mut BTreeMap<String, String>) -> Vec<rpc::StandbyProblem> {
     let names: BTreeSet<_> = plan.updates.iter().flat_map(Update::new_names).collect();
     refusals.retain(|name, _| names.contains(name.as_str()));
     let problem = |name: &str| {

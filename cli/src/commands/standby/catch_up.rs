@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{
     apply::apply,
-    plan::{Plan, Scope, plan, problem},
+    plan::{Scope, UpdatePlan, plan, problem},
     readiness,
 };
 use crate::{
@@ -88,8 +88,8 @@ impl Comparison {
         cluster: &Cluster,
         scope: &Scope,
         recorded: &[rpc::StandbyProblem],
-    ) -> Result<Plan, Failure> {
-        let Plan { mut updates, mut problems, waiting } =
+    ) -> Result<UpdatePlan, Failure> {
+        let UpdatePlan { mut updates, mut problems, waiting } =
             plan(cluster, &self.repository, &mut self.catalog, scope).await?;
         let standbys = cluster.list_standbys("").await?;
         for own in &mut problems {
@@ -118,7 +118,7 @@ impl Comparison {
             let is_blocked = update.members.iter().any(|member| blocked.contains(&member.name));
             !update.members.is_empty() && !is_blocked
         });
-        Ok(Plan { updates, problems, waiting })
+        Ok(UpdatePlan { updates, problems, waiting })
     }
 
     /// An unreadable manifest does not show its volume, but its id begins with the time of its creation.
@@ -139,7 +139,8 @@ impl Comparison {
         let cluster = &context.cluster;
         let deadline = Instant::now() + context.timeout;
         loop {
-            let Plan { updates, mut problems, .. } = self.plan(cluster, scope, recorded).await?;
+            let UpdatePlan { updates, mut problems, .. } =
+                self.plan(cluster, scope, recorded).await?;
             let mut is_busy = false;
             for update in updates {
                 let names = update.names();

@@ -14,7 +14,7 @@ use tidewater_client::rpc::StandbyState;
 use self::view::StandbyView;
 pub(crate) use self::{
     apply::{Update, apply},
-    plan::{Plan, Scope, plan, problem},
+    plan::{Scope, UpdatePlan, plan, problem},
     update::report,
 };
 use crate::{commands::Context, failure::Failure};

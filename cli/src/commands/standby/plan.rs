@@ -45,7 +45,7 @@ impl Scope {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct UpdatePlan {
     pub(crate) updates: Vec<Update>,
     /// Why volumes in the scope will not reach their newest backup.
     pub(crate) problems: Vec<rpc::StandbyProblem>,
@@ -89,7 +89,7 @@ pub(crate) async fn plan(
     repository: &Repository,
     catalog: &mut Catalog,
     scope: &Scope,
-) -> Result<Plan, Failure> {
+) -> Result<UpdatePlan, Failure> {
     let local = cluster_id(cluster).await?;
     let standbys = cluster.list_standbys("").await?;
     repository.refresh(catalog).await?;
@@ -308,7 +308,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn finish(mut self) -> Plan {
+    fn finish(mut self) -> UpdatePlan {
         let positions =
             self.followers.iter().map(|(&key, f)| (key, f.standby.and_then(Position::of)));
         let positions: BTreeMap<_, _> = positions.collect();
@@ -341,7 +341,7 @@ impl<'a> Planner<'a> {
                 });
             }
         }
-        Plan { updates, problems: self.problems, waiting }
+        UpdatePlan { updates, problems: self.problems, waiting }
     }
 
     fn member(&self, backup: &'a Backup, batch: &BTreeSet<SourceKey<'a>>) -> Member {

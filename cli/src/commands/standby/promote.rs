@@ -12,7 +12,7 @@ use tidewater_proto::units::counted;
 use super::{
     apply::source_key,
     catch_up::Comparison,
-    plan::{Plan, Scope, problem},
+    plan::{Scope, UpdatePlan, problem},
     readiness::{self, Group},
     update::conclude,
     view::{Prospect, StandbyView},
@@ -152,7 +152,7 @@ async fn promote(
 }
 
 /// The plan's problems, and a note for each backup that a promotion would apply.
-fn with_pending(Plan { updates, problems, .. }: Plan) -> Vec<rpc::StandbyProblem> {
+fn with_pending(UpdatePlan { updates, problems, .. }: UpdatePlan) -> Vec<rpc::StandbyProblem> {
     let pending = updates.iter().flat_map(|update| &update.members).map(|member| {
         let message = format!("the promotion would first apply backup {}", member.backup.id);
         problem(&member.name, Kind::Other, message)

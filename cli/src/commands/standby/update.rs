@@ -11,7 +11,7 @@ use tidewater_client::{
 
 use super::{
     apply::{Update, apply},
-    plan::{PLACEHOLDER, Plan, Scope, plan, problem},
+    plan::{PLACEHOLDER, Scope, UpdatePlan, plan, problem},
 };
 use crate::{
     commands::{
@@ -151,7 +151,7 @@ pub(super) fn conclude(failures: Vec<Failure>) -> Result<(), Failure> {
 pub(super) async fn execute(
     context: &Context,
     repository: &Repository,
-    Plan { updates, problems, .. }: Plan,
+    UpdatePlan { updates, problems, .. }: UpdatePlan,
     mut failures: Vec<Failure>,
 ) -> Result<(), Failure> {
     let watch = watcher("updating");

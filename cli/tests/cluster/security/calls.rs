@@ -265,7 +265,7 @@ pub(super) fn channel(site: &Site, caller: &Caller) -> Channel {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum CallOutcome {
     /// The handler ran, whether or not it liked the request.
     Allowed,
     Denied,
@@ -273,16 +273,16 @@ enum Verdict {
     Disconnected,
 }
 
-async fn call(channel: &Channel, method: &str, request: Vec<u8>) -> Verdict {
+async fn call(channel: &Channel, method: &str, request: Vec<u8>) -> CallOutcome {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.expect("a lazy channel is always ready");
     let path = format!("/tidewater.v1.{method}").parse().expect("a path");
     match grpc.server_streaming(Request::new(request), path, Raw).await {
-        Err(status) if status.source().is_some() => Verdict::Disconnected,
-        Err(status) if status.code() == Code::PermissionDenied => Verdict::Denied,
-        Err(status) if status.code() == Code::Unauthenticated => Verdict::Unauthenticated,
+        Err(status) if status.source().is_some() => CallOutcome::Disconnected,
+        Err(status) if status.code() == Code::PermissionDenied => CallOutcome::Denied,
+        Err(status) if status.code() == Code::Unauthenticated => CallOutcome::Unauthenticated,
         Err(status) if status.code() == Code::Unimplemented => panic!("{method}: {status}"),
-        Ok(_) | Err(_) => Verdict::Allowed,
+        Ok(_) | Err(_) => CallOutcome::Allowed,
     }
 }
 
@@ -323,14 +323,14 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         let shared = channel(site, caller);
         for &(method, roles) in &rows {
             let expected = match caller.kind {
-                Kind::Valid(role) if roles.contains(&role) => Verdict::Allowed,
+                Kind::Valid(role) if roles.contains(&role) => CallOutcome::Allowed,
                 Kind::Valid(Role::Program) if forbidden.iter().any(|(m, _)| *m == method) => {
                     continue;
                 }
-                Kind::Valid(_) => Verdict::Denied,
-                Kind::Plaintext => Verdict::Unauthenticated,
+                Kind::Valid(_) => CallOutcome::Denied,
+                Kind::Plaintext => CallOutcome::Unauthenticated,
                 Kind::NoCertificate | Kind::Expired | Kind::Revoked | Kind::Foreign => {
-                    Verdict::Disconnected
+                    CallOutcome::Disconnected
                 }
             };
             // The server ends a plaintext connection after a few seconds.
@@ -356,10 +356,18 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         ("Erasure/ListCodingStatus", Vec::new()),
     ]);
     for (row, (method, request)) in forbidden.enumerate() {
-        assert_eq!(call(&program, method, request).await, Verdict::Denied, "row {row}: {method}");
+        assert_eq!(
+            call(&program, method, request).await,
+            CallOutcome::Denied,
+            "row {row}: {method}"
+        );
     }
     for (row, (method, request)) in scoped(own, own).into_iter().enumerate() {
-        assert_eq!(call(&program, method, request).await, Verdict::Allowed, "row {row}: {method}");
+        assert_eq!(
+            call(&program, method, request).await,
+            CallOutcome::Allowed,
+            "row {row}: {method}"
+        );
     }
     // A watch on an id that is not assigned yet would later show another program's volume.
     let future = rpc::WatchRequest { filter: Some(Filter::Volume(1_000)), ..Default::default() };
@@ -380,7 +388,7 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
             continue;
         }
         let is_read = READS.split_whitespace().any(|read| read == method);
-        let expected = if is_read { Verdict::Allowed } else { Verdict::Denied };
+        let expected = if is_read { CallOutcome::Allowed } else { CallOutcome::Denied };
         assert_eq!(call(&program, method, request).await, expected, "row {row}: {method}");
     }
 
@@ -407,12 +415,12 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
         rpc::AttachRequest { request: "foreign/2".to_owned(), resume: true, ..reader() },
     ] {
         let verdict = call(&program, "Meta/Attach", request.encode_to_vec()).await;
-        assert_eq!(verdict, Verdict::Denied, "{request:?}");
+        assert_eq!(verdict, CallOutcome::Denied, "{request:?}");
     }
     for (session, force, expected) in [
-        (foreign, false, Verdict::Denied),
-        (held, true, Verdict::Denied),
-        (held, false, Verdict::Allowed),
+        (foreign, false, CallOutcome::Denied),
+        (held, true, CallOutcome::Denied),
+        (held, false, CallOutcome::Allowed),
     ] {
         let request = rpc::DetachRequest { session, force, ..Default::default() };
         let verdict = call(&program, "Meta/Detach", request.encode_to_vec()).await;

@@ -29,7 +29,7 @@ use crate::shell::LIMIT;
 mod samples;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum FrameOutcome {
     /// The TLS handshake failed.
     Disconnected,
     /// The hello was refused, and the frames that followed it got no reply.
@@ -49,7 +49,7 @@ async fn send(
     caller: &Caller,
     hello: rpc::Hello,
     frames: &[Frame],
-) -> Verdict {
+) -> FrameOutcome {
     let socket = if unix {
         Socket::connect(address).await.expect("connects")
     } else {
@@ -58,7 +58,7 @@ async fn send(
     assert_eq!(matches!(socket, Socket::Near(_)), unix);
     let (read, write) = socket.split().expect("a socket");
     let Ok(stream) = caller.connect(tokio::io::join(read, write)).await else {
-        return Verdict::Disconnected;
+        return FrameOutcome::Disconnected;
     };
     let (input, output) = transport::split(stream);
     let (mut reader, sender, writer) = link::over(input, output);
@@ -69,13 +69,15 @@ async fn send(
     sender.close();
     spawn_local(writer.run());
     let Ok(Some(Frame::Welcome(welcome))) = reader.next().await else {
-        return Verdict::Disconnected;
+        return FrameOutcome::Disconnected;
     };
     match (welcome.refused.as_str(), reader.next().await.ok().flatten()) {
-        ("", None) => Verdict::Welcomed,
-        ("", Some(Frame::Reply { reply: Reply::Refused(Refusal::Invalid), .. })) => Verdict::Denied,
-        ("", Some(Frame::Reply { .. })) => Verdict::Served,
-        (reason, None) if reason.starts_with("permission denied") => Verdict::Refused,
+        ("", None) => FrameOutcome::Welcomed,
+        ("", Some(Frame::Reply { reply: Reply::Refused(Refusal::Invalid), .. })) => {
+            FrameOutcome::Denied
+        }
+        ("", Some(Frame::Reply { .. })) => FrameOutcome::Served,
+        (reason, None) if reason.starts_with("permission denied") => FrameOutcome::Refused,
         unexpected => panic!("{:?}: {unexpected:?}", caller.kind),
     }
 }
@@ -123,11 +125,11 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     let server = Who::Server(rpc::HelloServer { server: 99, ..Default::default() });
     // The hello, the volume of the requests, and the outcome of a program's request.
     let cases = [
-        (client(own, own), own, Verdict::Served),
-        (client(own, own), other, Verdict::Denied),
-        (client(own, other), other, Verdict::Refused),
-        (client(other, own), own, Verdict::Refused),
-        (server, own, Verdict::Refused),
+        (client(own, own), own, FrameOutcome::Served),
+        (client(own, own), other, FrameOutcome::Denied),
+        (client(own, other), other, FrameOutcome::Refused),
+        (client(other, own), own, FrameOutcome::Refused),
+        (server, own, FrameOutcome::Refused),
     ];
     for (case, (who, target, for_program)) in cases.iter().enumerate() {
         let is_client = matches!(who, Who::Client(_));
@@ -135,16 +137,17 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         for (caller, unix) in callers.0.iter().flat_map(|caller| [(caller, false), (caller, true)])
         {
             let for_request = match caller.kind {
-                Kind::Valid(Role::Server | Role::Admin) if is_client => Verdict::Served,
-                Kind::Valid(Role::Server) => Verdict::Welcomed,
+                Kind::Valid(Role::Server | Role::Admin) if is_client => FrameOutcome::Served,
+                Kind::Valid(Role::Server) => FrameOutcome::Welcomed,
                 Kind::Valid(Role::Program) => *for_program,
-                Kind::Valid(_) | Kind::Plaintext => Verdict::Refused,
+                Kind::Valid(_) | Kind::Plaintext => FrameOutcome::Refused,
                 Kind::NoCertificate | Kind::Expired | Kind::Revoked | Kind::Foreign => {
-                    Verdict::Disconnected
+                    FrameOutcome::Disconnected
                 }
             };
             // An admitted connection closes at the first unexpected frame, so each frame needs its own.
-            let is_admitted = ![Verdict::Refused, Verdict::Disconnected].contains(&for_request);
+            let is_admitted =
+                ![FrameOutcome::Refused, FrameOutcome::Disconnected].contains(&for_request);
             let batches = frames.chunks(if is_admitted { 1 } else { frames.len() });
             let tries = (1..).zip(batches).map(async |(session, batch)| {
                 let mut who = who.clone();
@@ -157,7 +160,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
                 let sent = send(site.shards[0], unix, caller, hello, batch);
                 let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
                 let is_ignored = is_admitted && !matches!(batch[0], Frame::Request { .. });
-                let expected = if is_ignored { Verdict::Welcomed } else { for_request };
+                let expected = if is_ignored { FrameOutcome::Welcomed } else { for_request };
                 let who = caller.kind;
                 let kind = samples::kind(&batch[0]);
                 assert_eq!(verdict, expected, "case {case}, {who:?}, unix {unix}, kind {kind}");
@@ -188,7 +191,7 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
         let program = callers.with_role(Role::Program);
         let sent = send(site.shards[0], false, program, hello, std::slice::from_ref(&frame));
         let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
-        let expected = if writes { Verdict::Denied } else { Verdict::Served };
+        let expected = if writes { FrameOutcome::Denied } else { FrameOutcome::Served };
         assert_eq!(verdict, expected, "kind {}", samples::kind(&frame));
     }
 }

@@ -14,7 +14,7 @@ use tidewater_client::{BlockDevice, BlockDeviceExt as _, BlockError, Kind};
 
 use crate::{
     Backup, CONCURRENCY, Error, ErrorKind, Repository, Watcher, blocking,
-    create::Plan,
+    create::ChunksToRead,
     format::{self, INDEX_SPAN, Index},
     history::usable,
     read::misfit,
@@ -82,13 +82,13 @@ async fn stored_index(repository: &Repository, hash: Option<Hash>) -> Result<Ind
 #[derive(Debug, Default)]
 pub struct Known {
     base: Option<Contents>,
-    changed: Plan,
+    changed: ChunksToRead,
 }
 
 impl Known {
     /// Records that the device matches `base` outside the `changed` byte ranges, whose contents are unknown.
     pub fn new(base: Contents, changed: &[Range<u64>]) -> Self {
-        let mut known = Self { base: Some(base), changed: Plan::default() };
+        let mut known = Self { base: Some(base), changed: ChunksToRead::default() };
         for range in changed {
             known.changed.add(range.clone());
         }
@@ -124,7 +124,7 @@ impl Known {
         let (mut index, unknown) = if let Some(index) = self.base_index(repository, number).await? {
             (index, self.changed.0.get(&number).cloned().unwrap_or_default())
         } else {
-            let mut data = Plan::default();
+            let mut data = ChunksToRead::default();
             data.add_data(start, &device.extents(start..size_bytes.min(start + INDEX_SPAN)).await?);
             (Index::new(), data.0.remove(&number).unwrap_or_default())
         };
@@ -180,9 +180,9 @@ pub struct Delta<'a> {
     repository: &'a Repository,
     backup: &'a Backup,
     /// Positions only: the hashes would take 32 MiB per TiB.
-    chunks: Plan,
+    chunks: ChunksToRead,
     /// Those of `chunks` that have data on the device, which is compared block by block.
-    present: Plan,
+    present: ChunksToRead,
     data_bytes: u64,
 }
 

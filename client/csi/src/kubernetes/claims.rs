@@ -78,7 +78,9 @@ async fn settle(context: &Context, cached: &PersistentVolumeClaim) -> Result<(),
     let volumes = Api::<PersistentVolume>::all(context.client.clone());
     if bound_to(&claim) != Some(name.as_str()) && volumes.get_opt(&name).await?.is_none() {
         if is_waiting(&claim) {
-            let Some(plan) = Plan::new(context, &claim, &name).await? else { return Ok(()) };
+            let Some(plan) = ClaimRequest::new(context, &claim, &name).await? else {
+                return Ok(());
+            };
             claim = finalizer::set(&claims, claim, FINALIZER, true).await?;
             let created = context.controller.create(plan.request.clone()).await?;
             let note = format!("created volume {:?} for {name}", created.volume_id);
@@ -96,7 +98,7 @@ async fn settle(context: &Context, cached: &PersistentVolumeClaim) -> Result<(),
 }
 
 /// What a claim and its class ask for.
-struct Plan {
+struct ClaimRequest {
     request: spec::CreateVolumeRequest,
     class: StorageClass,
     /// `None` for a raw block volume.
@@ -104,7 +106,7 @@ struct Plan {
     secret: Option<SecretReference>,
 }
 
-impl Plan {
+impl ClaimRequest {
     /// Returns `None` while the claim waits for its first pod.
     async fn new(
         context: &Context,

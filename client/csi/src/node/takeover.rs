@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum HolderLiveness {
     Alive,
     Undecided,
     Expired,
@@ -35,11 +35,13 @@ fn age(attachment: &rpc::Attachment) -> Option<Duration> {
 
 /// Judges a holder by the ages of its heartbeat at the previous look and now, `watched` after the first look. A holder
 /// that sends no heartbeats cannot be judged, and counts as alive.
-fn judge(before: Option<Duration>, now: Option<Duration>, watched: Duration) -> Verdict {
+fn judge(before: Option<Duration>, now: Option<Duration>, watched: Duration) -> HolderLiveness {
     match now {
-        Some(age) if now >= before && age >= EXPIRY && watched >= WATCH_MIN => Verdict::Expired,
-        Some(_) if now >= before && watched < WATCH_MAX => Verdict::Undecided,
-        _ => Verdict::Alive,
+        Some(age) if now >= before && age >= EXPIRY && watched >= WATCH_MIN => {
+            HolderLiveness::Expired
+        }
+        Some(_) if now >= before && watched < WATCH_MAX => HolderLiveness::Undecided,
+        _ => HolderLiveness::Alive,
     }
 }
 
@@ -109,7 +111,7 @@ pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Res
         watched += POLL;
         let rpc::Attachment { program, instance, host, session, .. } = &now;
         match judge(age(&writer), age(&now), watched) {
-            Verdict::Expired => {
+            HolderLiveness::Expired => {
                 if wanted.waits_for_lost_node {
                     check_abandoned(volumes, volume, &now).await?;
                 }
@@ -122,8 +124,8 @@ pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Res
                 );
                 return fence(cluster, &now).await.map_err(failed);
             }
-            Verdict::Undecided if began.elapsed() < 2 * WATCH_MAX => writer = now,
-            Verdict::Alive if wanted.is_movable => {
+            HolderLiveness::Undecided if began.elapsed() < 2 * WATCH_MAX => writer = now,
+            HolderLiveness::Alive if wanted.is_movable => {
                 let handover = Handover::to(&volumes.node);
                 return cluster
                     .announce_handover(volume, &handover)
@@ -131,7 +133,7 @@ pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Res
                     .map(drop)
                     .map_err(failed);
             }
-            Verdict::Undecided | Verdict::Alive => {
+            HolderLiveness::Undecided | HolderLiveness::Alive => {
                 return Err(Status::failed_precondition(format!(
                     "cannot stage volume {volume:?}: host {host:?} is using it, and attached it for instance \
                      {instance:?} of program {program:?}; stop the pods and processes that have it open there, or \
@@ -174,14 +176,14 @@ mod tests {
     fn only_a_holder_that_stays_silent_while_it_is_watched_expires() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         for (before, now, watched, expected) in [
-            (seconds(11), seconds(12), 4, Verdict::Expired),
-            (seconds(10), seconds(11), 10, Verdict::Undecided),
+            (seconds(11), seconds(12), 4, HolderLiveness::Expired),
+            (seconds(10), seconds(11), 10, HolderLiveness::Undecided),
             // The meta nodes have just come back.
-            (seconds(600), seconds(601), 1, Verdict::Undecided),
-            (seconds(601), seconds(0), 2, Verdict::Alive),
+            (seconds(600), seconds(601), 1, HolderLiveness::Undecided),
+            (seconds(601), seconds(0), 2, HolderLiveness::Alive),
             // A new leader counts from its election.
-            (seconds(0), seconds(0), 20, Verdict::Alive),
-            (None, None, 0, Verdict::Alive),
+            (seconds(0), seconds(0), 20, HolderLiveness::Alive),
+            (None, None, 0, HolderLiveness::Alive),
         ] {
             let verdict = judge(before, now, Duration::from_secs(watched));
             assert_eq!(verdict, expected, "{before:?} {now:?} {watched}");

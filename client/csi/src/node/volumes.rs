@@ -10,7 +10,8 @@ use std::{
 
 use tidewater_client::{Cluster, MetaCode, OpenError, keys::Secret, rpc};
 use tidewater_mount::{
-    Count, Driver, Error, FileSystem, Mount, Request, SharedServer, State, is_mount_point, unbind,
+    Count, Driver, Error, FileSystem, Mount, Request, ServerState, SharedServer, is_mount_point,
+    unbind,
 };
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
@@ -75,7 +76,7 @@ pub(super) struct Volumes {
 }
 
 fn is_live(mount: &Mount) -> bool {
-    mount.state != State::Lost
+    mount.state != ServerState::Lost
 }
 
 /// Names the step and the volume in an error.

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     bind::unbind,
-    control::{Mount, State, may_be_orphan, wait_until},
+    control::{Mount, ServerState, may_be_orphan, wait_until},
     disk::Disk,
     error::{Context as _, Error, Result, step},
     exports::Pace,
@@ -257,14 +257,14 @@ impl SharedServer {
     /// Like [`Self::mounts`], but first asks the cluster whether they have been taken over, if it answers promptly.
     pub fn confirmed_mounts(&self, volume: &str) -> Result<Vec<Mount>> {
         let mut mounts = self.mounts(volume)?;
-        for mount in mounts.iter_mut().filter(|mount| mount.state == State::Serving) {
+        for mount in mounts.iter_mut().filter(|mount| mount.state == ServerState::Serving) {
             let Some(volume) = self.running(mount).and_then(|(disk, _)| disk.volume) else {
                 continue;
             };
             let check = async { timeout(SESSION_TIMEOUT, volume.is_fenced()).await };
             if self.0.runtime.block_on(check) == Ok(true) {
                 drop(mount.entry.overwrite(file::LOST, TAKEN_OVER));
-                mount.state = State::Lost;
+                mount.state = ServerState::Lost;
                 mount.reason = Some(TAKEN_OVER.to_owned());
             }
         }
@@ -304,7 +304,7 @@ impl SharedServer {
     pub fn problem(&self, mount: &Mount) -> Option<String> {
         if let Some(reason) = &mount.reason {
             return Some(Error::Lost(reason.clone()).to_string());
-        } else if mount.state != State::Serving {
+        } else if mount.state != ServerState::Serving {
             return Some("I/O waits until a server has resumed the attachment".to_owned());
         } else if let Some(why) = mount.entry.text(file::WRITE_FAILED) {
             return Some(Error::WriteFailed(why).to_string());
@@ -330,7 +330,7 @@ impl SharedServer {
     pub fn end(mount: &Mount, limit: Duration) -> Result<()> {
         let release_here = || match &mount.directory {
             Some(directory) if mount.is_read_only_at(directory)?.is_none() => Ok(()),
-            Some(directory) if mount.state == State::Lost => unbind(directory),
+            Some(directory) if mount.state == ServerState::Lost => unbind(directory),
             _ => Task::Release(mount.record.target.clone()).output().map(drop),
         };
         let release = || -> Result<()> {
@@ -342,7 +342,7 @@ impl SharedServer {
             }
             Ok(())
         };
-        if mount.state == State::Lost {
+        if mount.state == ServerState::Lost {
             return release();
         }
         match mount.close_after(limit, release) {

@@ -33,7 +33,7 @@ const TICK: Duration = Duration::from_millis(20);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct InitPlan {
     pub(super) targets: Vec<Target>,
     /// The name of each target's volume.
     pub(super) volumes: Vec<String>,
@@ -63,7 +63,7 @@ pub(super) enum Event {
     Failed(String),
 }
 
-pub(crate) fn run(plan: &Plan) -> Result<()> {
+pub(crate) fn run(plan: &InitPlan) -> Result<()> {
     // Anywhere else, `kill(-1)` would reach the whole machine.
     let is_isolated =
         rustix::process::getpid() == Pid::INIT && rustix::process::getppid().is_none();
@@ -86,7 +86,7 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
 }
 
 struct Init<'a> {
-    plan: &'a Plan,
+    plan: &'a InitPlan,
     agent: &'a UnixStream,
     program: Option<Pid>,
     /// The running check and its deadline.

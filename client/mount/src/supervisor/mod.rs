@@ -150,7 +150,7 @@ impl Supervisor<'_> {
         }
         let served = Exports::serve(volumes, &config.mounting).await;
         let mut exports = served.map_err(|error| failed(error, &names.join(", ")))?;
-        let plan = init::Plan {
+        let plan = init::InitPlan {
             targets: exports.targets.clone(),
             volumes: names,
             command: config.command.clone(),

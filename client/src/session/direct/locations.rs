@@ -45,7 +45,7 @@ struct Lease {
 
 /// The instructions for one direct read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct ReadPlan {
     pub(super) device: u32,
     /// The offset of the read's first block in the slot file.
     pub(super) offset: u64,
@@ -91,7 +91,7 @@ impl Locations {
     }
 
     /// Plans a read within one chunk, or counts a miss.
-    pub(super) fn plan(&mut self, extent: Extent, now: BootTime) -> Option<Plan> {
+    pub(super) fn plan(&mut self, extent: Extent, now: BootTime) -> Option<ReadPlan> {
         let number = extent.chunks().start;
         let needed = BlockSet::within(number, extent.blocks());
         let known = self.chunks.get_mut(&number).filter(|chunk| (needed - chunk.blocks).is_empty());
@@ -107,7 +107,7 @@ impl Locations {
         chunk.is_used = true;
         let first = extent.blocks().start as usize % CHUNK_BLOCKS;
         let stored_at = u64::from(chunk.stored_chunk) * CHUNK_BYTES + extent.offset() % CHUNK_BYTES;
-        Some(Plan {
+        Some(ReadPlan {
             device: chunk.device,
             offset: slot_offset(chunk.slot) + first as u64 * BLOCK_BYTES,
             sums: chunk.sums.slice(first * SUM_BYTES..(first + extent.blocks().len()) * SUM_BYTES),
@@ -130,7 +130,7 @@ impl Locations {
         }
     }
 
-    pub(super) fn count_read(&mut self, plan: &Plan, micros: u32) {
+    pub(super) fn count_read(&mut self, plan: &ReadPlan, micros: u32) {
         let offset = plan.stored.packed_offset();
         self.unreported.push(rpc::DirectRead { offset, bytes: plan.stored.len() as u32, micros });
     }
@@ -245,7 +245,7 @@ impl Locations {
 mod tests {
     use super::*;
 
-    fn plan(locations: &mut Locations, chunk: u32) -> Option<Plan> {
+    fn plan(locations: &mut Locations, chunk: u32) -> Option<ReadPlan> {
         locations.plan(Extent::of_blocks(chunk * 256..chunk * 256 + 1), 0)
     }
 

@@ -36,13 +36,13 @@ use tokio::{
 pub(super) use self::disks::HostDisks;
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
 pub use self::disks::{Disks, SlotFile};
-use self::locations::{Locations, Plan};
+use self::locations::{Locations, ReadPlan};
 pub(super) use self::renewal::renew_leases;
 use super::{
     absent::BootTime,
     dial::Dial,
     list::{Entry, List},
-    ownership::State,
+    ownership::OwnershipState,
     router::Router,
 };
 
@@ -146,7 +146,7 @@ pub(super) struct Located<'a> {
     segment: Rc<Segment>,
     file: Rc<dyn SlotFile>,
     extent: Extent,
-    plan: Plan,
+    plan: ReadPlan,
     began: BootTime,
     _listed: Entry<'a, ()>,
 }
@@ -241,7 +241,7 @@ impl Direct {
 
 /// Whether the session has its lock. The destination of a handover does not, while the source still writes.
 fn is_holder<D: Dial>(router: &Router<D>) -> bool {
-    router.lock.ownership().state == State::Holding && !router.lock.is_fenced()
+    router.lock.ownership().state == OwnershipState::Holding && !router.lock.is_fenced()
 }
 
 impl Located<'_> {

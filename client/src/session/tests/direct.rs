@@ -21,7 +21,7 @@ use crate::session::{
 const MS: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
-struct State {
+struct FakeSlots {
     slots: Vec<Bytes>,
     released: Vec<u32>,
     run: u64,
@@ -43,7 +43,7 @@ struct State {
 #[derive(Clone)]
 struct Machine {
     fake: Fake,
-    state: Rc<RefCell<State>>,
+    state: Rc<RefCell<FakeSlots>>,
 }
 
 struct OpenFile(Machine);
@@ -90,7 +90,7 @@ impl Machine {
         machine
     }
 
-    fn state(&self) -> std::cell::RefMut<'_, State> {
+    fn state(&self) -> std::cell::RefMut<'_, FakeSlots> {
         self.state.borrow_mut()
     }
 
@@ -122,7 +122,7 @@ impl Machine {
     }
 
     async fn answer(&self, request: peer::Request<Payload>) -> Reply {
-        let State { write_delay, locate_delay, .. } = *self.state();
+        let FakeSlots { write_delay, locate_delay, .. } = *self.state();
         match &request.action {
             Action::Locate(asked) => {
                 let reply = self.locate(&request, asked);
@@ -268,7 +268,8 @@ async fn a_read_that_outlasts_its_lease_finds_the_holder_fenced() {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_slot_is_not_read_after_its_release_or_a_restart_of_the_server() {
-    let revocations: [fn(&mut State); 2] = [|state| state.released.push(0), |state| state.run += 1];
+    let revocations: [fn(&mut FakeSlots); 2] =
+        [|state| state.released.push(0), |state| state.run += 1];
     for revoke in revocations {
         let (machine, volume) = reading_directly().await;
         assert_eq!(machine.state().direct_reads.last(), Some(&0));

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tidewater_jepsen::history::{Op, Value};
 use tidewater_meta::sim::Command;
 use tidewater_proto::{
-    erasure::{BaseState, CodingReport, Policy, Report, Scheme},
+    erasure::{BaseState, CodingPolicy, CodingReport, Report, Scheme},
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId},
     record::SegmentRecord,
@@ -162,7 +162,7 @@ impl World {
             self.random.pick(&fitting)
         };
         let cold_after_ms = self.random.pick(&[None, None, Some(700), Some(3_000)]).flatten();
-        let policy = scheme.map(|scheme| Policy { scheme, cold_after_ms });
+        let policy = scheme.map(|scheme| CodingPolicy { scheme, cold_after_ms });
         self.operate(Command::set_erasure_policy(VOLUME, policy));
     }
 

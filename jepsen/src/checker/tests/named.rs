@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::super::{
-    Claim, Rank, Undecided, Verdict, agreed, alike, bounded, committed, durable, fence, flushed,
-    judge, led, linear, logged, owned, progress, stored,
+    CheckVerdict, Claim, Rank, Undecided, agreed, alike, bounded, committed, durable, fence,
+    flushed, judge, led, linear, logged, owned, progress, stored,
 };
 use crate::history::{
     ContentOf, Event, Kind, LogOf, Malformed, MemoryOf, Op, Process, Stage, StateOf, StoreOf,
@@ -129,7 +129,7 @@ fn a_violation_has_a_nearly_minimal_witness() {
         parts.push(read(4, (at * 10 + 2, at * 10 + 3), value));
     }
     parts.push(read(5, (1500, 1501), 20));
-    let Verdict::Invalid(found) = linear(&history(parts)) else { panic!("a stale read") };
+    let CheckVerdict::Invalid(found) = linear(&history(parts)) else { panic!("a stale read") };
     assert_eq!(found.len(), 1);
     let text = found[0].to_string();
     assert_eq!(found[0].witness.len(), 3, "{text}");
@@ -146,8 +146,8 @@ fn a_lost_acknowledged_write_is_reported() {
             read(1, (6, 7), last).to_vec(),
         ])
     };
-    assert_eq!(durable(&events(8)), Verdict::Valid);
-    let Verdict::Invalid(found) = durable(&events(7)) else { panic!("8 is lost") };
+    assert_eq!(durable(&events(8)), CheckVerdict::Valid);
+    let CheckVerdict::Invalid(found) = durable(&events(7)) else { panic!("8 is lost") };
     assert_eq!(found[0].claim, Claim::LostWrite);
     assert!(found[0].witness.iter().any(|op| op.sets() == Some(8)));
 }
@@ -161,20 +161,20 @@ fn a_concurrent_or_indeterminate_write_may_be_ordered_last() {
             stage(10, Stage::Final),
             read(1, (11, 12), 7).to_vec(),
         ]);
-        assert_eq!(durable(&events), Verdict::Valid);
+        assert_eq!(durable(&events), CheckVerdict::Valid);
     }
 }
 
 #[test]
 fn without_final_reads_nothing_is_known_of_durability() {
     let events = history([write(0, (1, 2), 7)]);
-    assert_eq!(durable(&events), Verdict::Unknown(Undecided::NoFinalReads));
+    assert_eq!(durable(&events), CheckVerdict::Unknown(Undecided::NoFinalReads));
     let events = history([write(0, (1, 2), 7).to_vec(), stage(3, Stage::Final)]);
-    assert_eq!(durable(&events), Verdict::Unknown(Undecided::NotRead { block: 1 }));
+    assert_eq!(durable(&events), CheckVerdict::Unknown(Undecided::NotRead { block: 1 }));
 }
 
 /// Two attachments, the second ready at 20; a write through the first; then what the second reads.
-fn take_over(late: [Event; 2], reads: [i64; 2]) -> Verdict {
+fn take_over(late: [Event; 2], reads: [i64; 2]) -> CheckVerdict {
     fence(&history([
         attach(0, (1, 2), None),
         through(0, late),
@@ -187,22 +187,24 @@ fn take_over(late: [Event; 2], reads: [i64; 2]) -> Verdict {
 #[test]
 fn a_write_through_a_fenced_attachment_is_a_violation() {
     let seen_late = |verdict| match verdict {
-        Verdict::Invalid(found) => found.iter().all(|found| found.claim == Claim::WriteAfterFence),
-        Verdict::Valid | Verdict::Unknown(_) => false,
+        CheckVerdict::Invalid(found) => {
+            found.iter().all(|found| found.claim == Claim::WriteAfterFence)
+        }
+        CheckVerdict::Valid | CheckVerdict::Unknown(_) => false,
     };
     // A write in flight at the takeover takes effect before it or never.
     for late in [write(0, (5, 30), 7), lost_sight_of(0, (5, 30), 7)] {
-        assert_eq!(take_over(late.clone(), [7, 7]), Verdict::Valid);
+        assert_eq!(take_over(late.clone(), [7, 7]), CheckVerdict::Valid);
         assert!(seen_late(take_over(late, [0, 7])), "it landed between two reads of the new one");
     }
-    assert_eq!(take_over(lost_sight_of(0, (5, 30), 7), [0, 0]), Verdict::Valid);
+    assert_eq!(take_over(lost_sight_of(0, (5, 30), 7), [0, 0]), CheckVerdict::Valid);
     // Started after the take-over.
     assert!(seen_late(take_over(write(0, (25, 30), 7), [0, 0])), "acknowledged");
     assert!(!seen_late(take_over(lost_sight_of(0, (21, 30), 7), [0, 0])), "unknown, unseen");
     assert!(seen_late(take_over(lost_sight_of(0, (21, 22), 7), [0, 7])), "seen");
     // All of this is linearizable: only the fence forbids it.
     let late = history([write(0, (5, 30), 7), read(1, (21, 22), 0), read(1, (23, 24), 7)]);
-    assert_eq!(linear(&late), Verdict::Valid);
+    assert_eq!(linear(&late), CheckVerdict::Valid);
 }
 
 #[test]
@@ -215,9 +217,9 @@ fn tokens_order_attachments_that_were_created_at_the_same_time() {
             through(1, read(1, (31, 32), 7)),
         ]))
     };
-    assert_eq!(at_once([Some(2), Some(1)]), Verdict::Valid, "the writer is the newer one");
+    assert_eq!(at_once([Some(2), Some(1)]), CheckVerdict::Valid, "the writer is the newer one");
     assert_eq!(at_once([Some(1), Some(2)]).rank(), Rank::Invalid, "the writer is the older one");
-    assert_eq!(at_once([None, None]), Verdict::Unknown(Undecided::Nothing), "nobody knows");
+    assert_eq!(at_once([None, None]), CheckVerdict::Unknown(Undecided::Nothing), "nobody knows");
 }
 
 #[test]
@@ -231,7 +233,11 @@ fn only_one_of_two_concurrently_created_attachments_may_keep_writing() {
         ]))
     };
     assert_eq!(both(write(1, (31, 32), 8)).rank(), Rank::Invalid);
-    assert_eq!(both(write(1, (15, 19), 8)), Verdict::Unknown(Undecided::Nothing), "before that");
+    assert_eq!(
+        both(write(1, (15, 19), 8)),
+        CheckVerdict::Unknown(Undecided::Nothing),
+        "before that"
+    );
 }
 
 #[test]
@@ -239,9 +245,11 @@ fn a_hung_operation_is_reported_as_stuck() {
     let ended = [stage(300, Stage::Healed), stage(301, Stage::Healthy), stage(302, Stage::Final)];
     let with = |part: Vec<Event>| history(ended.iter().cloned().chain([part]));
     let in_time = with(write(0, (1, 90), 7).to_vec());
-    assert_eq!(progress(&in_time, LONGEST), Verdict::Valid);
+    assert_eq!(progress(&in_time, LONGEST), CheckVerdict::Valid);
     for hangs in [write(0, (1, 102), 7).to_vec(), write(0, (1, 2), 7)[..1].to_vec()] {
-        let Verdict::Invalid(found) = progress(&with(hangs), LONGEST) else { panic!("it hangs") };
+        let CheckVerdict::Invalid(found) = progress(&with(hangs), LONGEST) else {
+            panic!("it hangs")
+        };
         assert_eq!(found[0].claim, Claim::Stuck);
     }
 }
@@ -280,10 +288,10 @@ fn an_unhealed_cluster_is_stuck_and_an_aborted_run_has_an_unknown_verdict() {
         let parts = stages.iter().map(|at| stage(10, *at)).chain([write(0, (1, 2), 7).to_vec()]);
         progress(&history(parts), LONGEST)
     };
-    assert_eq!(run(&[]), Verdict::Unknown(Undecided::NoFinalReads));
-    let Verdict::Invalid(found) = run(&[Stage::Healed]) else { panic!("not healed") };
+    assert_eq!(run(&[]), CheckVerdict::Unknown(Undecided::NoFinalReads));
+    let CheckVerdict::Invalid(found) = run(&[Stage::Healed]) else { panic!("not healed") };
     assert_eq!(found[0].claim, Claim::NotHealed);
-    assert_eq!(run(&[Stage::Healed, Stage::Healthy, Stage::Final]), Verdict::Valid);
+    assert_eq!(run(&[Stage::Healed, Stage::Healthy, Stage::Final]), CheckVerdict::Valid);
 }
 
 #[test]
@@ -296,11 +304,13 @@ fn meta_nodes_that_differ_at_one_index_are_found() {
         agreed(&states.iter().map(event).collect::<Vec<_>>())
     };
     let [one, two] = [("meta-1", 7, "ab"), ("meta-2", 7, "ab")];
-    assert_eq!(run(&[one, two, ("meta-3", 7, "ab")]), Verdict::Valid);
-    let Verdict::Invalid(found) = run(&[one, two, ("meta-3", 7, "cd")]) else { panic!("differs") };
+    assert_eq!(run(&[one, two, ("meta-3", 7, "ab")]), CheckVerdict::Valid);
+    let CheckVerdict::Invalid(found) = run(&[one, two, ("meta-3", 7, "cd")]) else {
+        panic!("differs")
+    };
     assert_eq!(found[0].claim, Claim::StatesDiffer);
     assert_eq!(found[0].notes, ["meta-2 at 7: ab", "meta-3 at 7: cd"]);
-    assert_eq!(run(&[one, ("meta-2", 8, "cd")]), Verdict::Unknown(Undecided::Nothing));
+    assert_eq!(run(&[one, ("meta-2", 8, "cd")]), CheckVerdict::Unknown(Undecided::Nothing));
 }
 
 #[test]
@@ -313,10 +323,12 @@ fn a_member_with_divergent_data_is_detected() {
         alike(&contents.iter().map(event).collect::<Vec<_>>())
     };
     let [one, two] = [("v1.0", 1, 7), ("v1.0", 2, 7)];
-    assert_eq!(run(&[one, two, ("v1.1", 1, 8)]), Verdict::Valid);
-    let Verdict::Invalid(found) = run(&[one, two, ("v1.0", 3, 8)]) else { panic!("it differs") };
+    assert_eq!(run(&[one, two, ("v1.1", 1, 8)]), CheckVerdict::Valid);
+    let CheckVerdict::Invalid(found) = run(&[one, two, ("v1.0", 3, 8)]) else {
+        panic!("it differs")
+    };
     assert_eq!(found[0].claim, Claim::CopiesDiffer);
-    assert_eq!(run(&[one, one]), Verdict::Unknown(Undecided::Nothing), "one copy, twice");
+    assert_eq!(run(&[one, one]), CheckVerdict::Unknown(Undecided::Nothing), "one copy, twice");
 }
 
 #[test]
@@ -331,13 +343,13 @@ fn a_segment_with_two_primaries_at_a_time_is_found() {
         };
         led(&tenures.iter().map(event).collect::<Vec<_>>())
     };
-    assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 21, 30), (4, 7, 31, 40)]), Verdict::Valid);
-    assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 20, 30)]), Verdict::Valid, "asked before, or as");
+    assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 21, 30), (4, 7, 31, 40)]), CheckVerdict::Valid);
+    assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 20, 30)]), CheckVerdict::Valid, "asked before, or as");
     for late in [[(1, 7, 10, 22), (2, 8, 21, 30)], [(1, 7, 10, 20), (1, 8, 30, 40)]] {
-        let Verdict::Invalid(found) = run(&late) else { panic!("{late:?}") };
+        let CheckVerdict::Invalid(found) = run(&late) else { panic!("{late:?}") };
         assert_eq!((found[0].claim, found[0].notes.len()), (Claim::TwoPrimaries, 2));
     }
-    assert_eq!(run(&[]), Verdict::Unknown(Undecided::Nothing));
+    assert_eq!(run(&[]), CheckVerdict::Unknown(Undecided::Nothing));
 }
 
 #[test]
@@ -346,10 +358,10 @@ fn a_process_over_its_memory_limit_is_detected() {
         let memory = MemoryOf { server: "chunkserver-1".to_owned(), kib };
         bounded(&[Event::nemesis(1, Op::Memory, memory.to_string())])
     };
-    assert_eq!(run(512 << 10), Verdict::Valid);
-    let Verdict::Invalid(found) = run((512 << 10) + 1) else { panic!("too much") };
+    assert_eq!(run(512 << 10), CheckVerdict::Valid);
+    let CheckVerdict::Invalid(found) = run((512 << 10) + 1) else { panic!("too much") };
     assert_eq!((found[0].claim, found[0].notes.len()), (Claim::TooLarge, 1));
-    assert_eq!(bounded(&[]), Verdict::Unknown(Undecided::Nothing));
+    assert_eq!(bounded(&[]), CheckVerdict::Unknown(Undecided::Nothing));
 }
 
 #[test]
@@ -364,22 +376,22 @@ fn a_missing_or_replaced_committed_entry_on_a_member_is_detected() {
         logged(&(1..).zip(logs).map(event).collect::<Vec<_>>())
     };
     let whole = ((1, 5), (3, 20), 18);
-    assert_eq!(run(&[whole, whole]), Verdict::Valid);
+    assert_eq!(run(&[whole, whole]), CheckVerdict::Valid);
     let behind = ((2, 9), (3, 18), 17);
-    assert_eq!(run(&[whole, behind]), Verdict::Valid, "it lacks nothing that is committed");
+    assert_eq!(run(&[whole, behind]), CheckVerdict::Valid, "it lacks nothing that is committed");
     // Logs may differ beyond the commit point.
-    assert_eq!(run(&[whole, ((1, 5), (2, 20), 18)]), Verdict::Valid);
+    assert_eq!(run(&[whole, ((1, 5), (2, 20), 18)]), CheckVerdict::Valid);
     for wrong in [((1, 5), (3, 17), 17), ((2, 5), (3, 20), 18), ((3, 4), (3, 20), 18)] {
-        let Verdict::Invalid(found) = run(&[whole, wrong]) else { panic!("{wrong:?}") };
+        let CheckVerdict::Invalid(found) = run(&[whole, wrong]) else { panic!("{wrong:?}") };
         assert_eq!(found[0].claim, Claim::LogsDiffer);
     }
-    assert_eq!(run(&[whole]), Verdict::Unknown(Undecided::Nothing), "there is no other");
+    assert_eq!(run(&[whole]), CheckVerdict::Unknown(Undecided::Nothing), "there is no other");
 }
 
 #[test]
 fn a_malformed_history_is_never_valid() {
     let twice = history([write(0, (1, 2), 7), write(0, (3, 4), 7), read(0, (5, 6), 7)]);
-    assert_eq!(linear(&twice), Verdict::Unknown(Malformed::WrittenTwice(7).into()));
+    assert_eq!(linear(&twice), CheckVerdict::Unknown(Malformed::WrittenTwice(7).into()));
     let empty: &[Event] = &[];
     for (name, verdict) in judge(empty, LONGEST) {
         assert_eq!(verdict.rank(), Rank::Unknown, "{name}");
@@ -391,7 +403,7 @@ fn flush(process: u64, times: (u64, u64), kind: Kind) -> [Event; 2] {
 }
 
 /// Verdict on a volume that is flushed: the events, then a final read.
-fn flushed_then(events: &[[Event; 2]], found: i64) -> Verdict {
+fn flushed_then(events: &[[Event; 2]], found: i64) -> CheckVerdict {
     let mut all: Vec<_> = events.iter().flatten().cloned().collect();
     all.extend(stage(900, Stage::Final));
     all.extend(read(90, (901, 902), found));
@@ -404,10 +416,12 @@ fn a_read_must_return_the_flushed_value_or_a_later_value() {
     let events =
         [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Ok), write(0, (5, 6), 8), write(0, (7, 8), 9)];
     for found in [7, 8, 9] {
-        assert_eq!(flushed_then(&events, found), Verdict::Valid, "{found}");
+        assert_eq!(flushed_then(&events, found), CheckVerdict::Valid, "{found}");
     }
     for (found, claim) in [(0, Claim::LostWrite), (5, Claim::Invented)] {
-        let Verdict::Invalid(violations) = flushed_then(&events, found) else { panic!("{found}") };
+        let CheckVerdict::Invalid(violations) = flushed_then(&events, found) else {
+            panic!("{found}")
+        };
         assert_eq!(violations[0].claim, claim);
     }
 }
@@ -430,7 +444,7 @@ fn writes_acknowledged_during_a_flush_or_before_a_failed_flush_may_be_lost() {
 fn an_intermediate_read_reveals_a_lost_write_that_is_later_overwritten() {
     let crash = read(5, (10, 11), 0);
     let events = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Ok), crash, write(0, (12, 13), 8)];
-    let Verdict::Invalid(violations) = flushed_then(&events, 8) else { panic!("it is lost") };
+    let CheckVerdict::Invalid(violations) = flushed_then(&events, 8) else { panic!("it is lost") };
     assert_eq!((violations[0].claim, violations[0].witness.len()), (Claim::LostWrite, 2));
 }
 
@@ -456,8 +470,8 @@ fn a_written_register_without_a_final_read_has_an_unknown_verdict() {
         history(set.into_iter().chain(reads).map(Vec::from).chain([stage(7, Stage::Final)]))
     };
     for checker in [owned, flushed] {
-        assert_eq!(checker(&run(&[1, 2])), Verdict::Valid);
-        assert_eq!(checker(&run(&[1])), Verdict::Unknown(Undecided::NotRead { block: 2 }));
+        assert_eq!(checker(&run(&[1, 2])), CheckVerdict::Valid);
+        assert_eq!(checker(&run(&[1])), CheckVerdict::Unknown(Undecided::NotRead { block: 2 }));
     }
 }
 
@@ -476,8 +490,8 @@ fn every_audit_must_list_all_durable_entries_and_no_phantom_entries() {
         committed(&history(parts))
     };
     let many = |entries: &[i64]| Value::Many(entries.to_vec());
-    assert_eq!(judge(&[7], many(&[7])), Verdict::Valid);
-    assert_eq!(judge(&[7, 8], many(&[7, 8])), Verdict::Valid, "it was under way");
+    assert_eq!(judge(&[7], many(&[7])), CheckVerdict::Valid);
+    assert_eq!(judge(&[7, 8], many(&[7, 8])), CheckVerdict::Valid, "it was under way");
     for (before, last, claim) in [
         (&[7][..], many(&[]), Claim::LostWrite),
         (&[7, 8], many(&[7]), Claim::LostWrite),
@@ -485,7 +499,9 @@ fn every_audit_must_list_all_durable_entries_and_no_phantom_entries() {
         (&[7], many(&[7, 8]), Claim::Invented),
         (&[7], Value::Text("there are 4999 of 5000".to_owned()), Claim::Damaged),
     ] {
-        let Verdict::Invalid(found) = judge(before, last) else { panic!("{claim:?} is not found") };
+        let CheckVerdict::Invalid(found) = judge(before, last) else {
+            panic!("{claim:?} is not found")
+        };
         assert_eq!(found[0].claim, claim);
     }
     assert_eq!(committed(&add(0, (1, 2), Kind::Ok, 7)).rank(), Rank::Unknown, "never audited");
@@ -502,7 +518,7 @@ fn data_directory_corruption_is_allowed_only_where_a_fault_injected_it() {
         };
         stored(&stores.iter().map(event).collect::<Vec<_>>())
     };
-    assert_eq!(judge(&[(false, 0), (true, 3)]), Verdict::Valid);
+    assert_eq!(judge(&[(false, 0), (true, 3)]), CheckVerdict::Valid);
     assert_eq!(judge(&[(false, 0), (false, 1)]).rank(), Rank::Invalid);
     assert_eq!(judge(&[(true, 3)]).rank(), Rank::Unknown);
 }

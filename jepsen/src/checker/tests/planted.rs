@@ -5,7 +5,7 @@ use std::time::Instant;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
-    super::{Rank, Verdict, durable, linear},
+    super::{CheckVerdict, Rank, durable, linear},
     simulated::{Bug, Simulated, Simulation},
 };
 use crate::history::{Event, Kind, Op, Process, Stage, Value};
@@ -24,7 +24,7 @@ fn a_sound_register_is_valid_whatever_the_number_of_unknown_outcomes() {
         let processes = random.random_range(1..12);
         let unknown = [0.0, 0.02, 0.3][seed as usize % 3];
         let events = Simulation { processes, operations: 500, unknown, bug: None }.run(random).0;
-        assert_eq!(linear(&events), Verdict::Valid, "seed {seed}");
+        assert_eq!(linear(&events), CheckVerdict::Valid, "seed {seed}");
     }
 }
 
@@ -34,7 +34,7 @@ fn each_planted_bug_is_caught_where_operations_do_not_overlap() {
         let mut caught = 0;
         for seed in 0..SEEDS {
             let events = one_by_one(&mut StdRng::seed_from_u64(seed), Some(bug)).0;
-            let Verdict::Invalid(found) = linear(&events) else { continue };
+            let CheckVerdict::Invalid(found) = linear(&events) else { continue };
             caught += 1;
             let witness = &found[0].witness;
             // Chains of dependent compares limit how far the 200 operations can shrink.
@@ -89,8 +89,8 @@ fn a_final_read_of_an_older_value_is_a_lost_write() {
         let last = set[set.len() - 1];
         let before = set[set.len() - 2];
         let good = with_final_read(simulated.0.clone(), last);
-        assert_eq!(durable(&good), Verdict::Valid, "seed {seed}");
-        assert_eq!(linear(&good), Verdict::Valid, "seed {seed}");
+        assert_eq!(durable(&good), CheckVerdict::Valid, "seed {seed}");
+        assert_eq!(linear(&good), CheckVerdict::Valid, "seed {seed}");
         for wrong in [before, -1, 0] {
             let bad = with_final_read(simulated.0.clone(), wrong);
             assert_eq!(durable(&bad).rank(), Rank::Invalid, "seed {seed}, {wrong}");
@@ -107,6 +107,6 @@ fn a_hundred_thousand_operations_on_one_register_are_judged() {
     let simulation = Simulation { processes: 8, operations: 100_000, unknown: 0.002, bug: None };
     let simulated = simulation.run(random);
     let begun = Instant::now();
-    assert_eq!(linear(&simulated.0), Verdict::Valid);
+    assert_eq!(linear(&simulated.0), CheckVerdict::Valid);
     eprintln!("100,000 operations judged in {:?}", begun.elapsed());
 }

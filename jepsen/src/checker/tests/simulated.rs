@@ -56,7 +56,7 @@ impl Simulated {
 }
 
 /// The timing and kind of an operation, before its result is computed.
-struct Plan {
+struct PlannedOperation {
     process: u64,
     call: u64,
     effect: u64,
@@ -87,7 +87,7 @@ impl Simulation {
         Simulated(events)
     }
 
-    fn plan(&self, random: &mut StdRng) -> Vec<Plan> {
+    fn plan(&self, random: &mut StdRng) -> Vec<PlannedOperation> {
         let mut free_at: Vec<u64> =
             (0..self.processes).map(|_| random.random_range(0..STEP_NS)).collect();
         let mut numbers: Vec<u64> = (0..self.processes).collect();
@@ -104,7 +104,15 @@ impl Simulation {
                 effect = end + random.random_range(1..STEP_NS * 10);
             }
             let happens = !unknown || random.random_bool(0.5);
-            plans.push(Plan { process: numbers[who], call, effect, end, op, unknown, happens });
+            plans.push(PlannedOperation {
+                process: numbers[who],
+                call,
+                effect,
+                end,
+                op,
+                unknown,
+                happens,
+            });
             free_at[who] = end;
             if unknown {
                 numbers[who] += self.processes;
@@ -130,7 +138,7 @@ impl Register {
     /// Applies and records a planned operation. Returns true if the bug fired.
     fn apply(
         &mut self,
-        plan: &Plan,
+        plan: &PlannedOperation,
         fresh: RegisterValue,
         bug: Option<Bug>,
         random: &mut StdRng,
@@ -182,7 +190,7 @@ impl Register {
         Effect { value, end: Kind::Ok, loose: wrong.is_some() }
     }
 
-    fn write(&mut self, plan: &Plan, fresh: RegisterValue, bug: Option<Bug>) -> Effect {
+    fn write(&mut self, plan: &PlannedOperation, fresh: RegisterValue, bug: Option<Bug>) -> Effect {
         let mut effect = Effect { value: Value::One(fresh), end: Kind::Ok, loose: true };
         match bug {
             Some(Bug::LostWrite) => {}
@@ -201,7 +209,13 @@ impl Register {
         effect
     }
 
-    fn cas(&mut self, plan: &Plan, fresh: RegisterValue, bug: Option<Bug>, hit: bool) -> Effect {
+    fn cas(
+        &mut self,
+        plan: &PlannedOperation,
+        fresh: RegisterValue,
+        bug: Option<Bug>,
+        hit: bool,
+    ) -> Effect {
         let stale = self.before().filter(|_| bug == Some(Bug::BothWin));
         let from = stale.unwrap_or(if hit { self.now() } else { UNWRITTEN });
         let holds = stale.is_some() || from == self.now();

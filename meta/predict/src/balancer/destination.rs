@@ -7,7 +7,7 @@ use super::{
     overload::Overload,
     table::highest,
 };
-use crate::planner::{Destination, Verdict};
+use crate::planner::{CandidateVerdict, Destination};
 
 /// The number of least loaded servers whose gain is computed.
 const FINALISTS: usize = 12;
@@ -41,7 +41,7 @@ pub(super) struct Offer {
     pub(super) gain: f32,
     /// The highest utilisation during the overload, with the replica.
     utilisation: f32,
-    obstacle: Option<Verdict>,
+    obstacle: Option<CandidateVerdict>,
 }
 
 /// The search for a server to replace `source` in one segment's set.
@@ -82,7 +82,7 @@ impl Search<'_> {
                 offer.obstacle = if position < FINALISTS {
                     self.weigh(offer)
                 } else {
-                    Some(Verdict::LessHeadroom)
+                    Some(CandidateVerdict::LessHeadroom)
                 };
             }
             if offer.obstacle.is_none()
@@ -99,7 +99,7 @@ impl Search<'_> {
     }
 
     /// Computes the offer's gain, and returns its obstacle if the gain does not justify the move.
-    fn weigh(&self, offer: &mut Offer) -> Option<Verdict> {
+    fn weigh(&self, offer: &mut Offer) -> Option<CandidateVerdict> {
         let (relief, harm) = self.draft.effect(self.key, &offer.to, self.goal.weights());
         offer.gain = relief - harm;
         let fits = match self.purpose {
@@ -107,7 +107,7 @@ impl Search<'_> {
             _ => offer.gain > NET_SHARE_MIN * relief,
         };
         (!fits || self.draft.backfires(self.key, &offer.to, self.source, self.goal))
-            .then_some(Verdict::NoHeadroom)
+            .then_some(CandidateVerdict::NoHeadroom)
     }
 
     fn distance(&self, offer: &Offer) -> f32 {
@@ -131,13 +131,13 @@ impl Search<'_> {
             Some(obstacle) => obstacle,
             None if offer.server == winner.server => {
                 let leads = winner.to[0] as usize == winner.server;
-                if leads { Verdict::Primary } else { Verdict::Secondary }
+                if leads { CandidateVerdict::Primary } else { CandidateVerdict::Secondary }
             }
             None if offer.gain < winner.gain || offer.utilisation > winner.utilisation + 0.01 => {
-                Verdict::LessHeadroom
+                CandidateVerdict::LessHeadroom
             }
-            None if self.distance(offer) > self.distance(&winner) => Verdict::Farther,
-            None => Verdict::Tied,
+            None if self.distance(offer) > self.distance(&winner) => CandidateVerdict::Farther,
+            None => CandidateVerdict::Tied,
         };
         let entry = |offer: &Offer| Destination {
             server: self.draft.cluster().servers[offer.server].name.clone(),
@@ -155,7 +155,7 @@ pub(super) fn obstacle(
     from: usize,
     index: usize,
     purpose: Purpose,
-) -> Option<Verdict> {
+) -> Option<CandidateVerdict> {
     let members = draft.members(key);
     let volume = key.volume();
     let servers = &draft.cluster().servers;
@@ -174,17 +174,17 @@ pub(super) fn obstacle(
     };
     let lacks_space = draft.free_bytes[index] < draft.segment(key).bytes.into();
     if !server.accepting {
-        Some(Verdict::Unavailable)
+        Some(CandidateVerdict::Unavailable)
     } else if peers().any(|peer| peer.host == server.host) {
-        Some(Verdict::SameHost)
+        Some(CandidateVerdict::SameHost)
     } else if shared(server.domains) > shared(source.domains) {
-        Some(Verdict::SharedDomain)
+        Some(CandidateVerdict::SharedDomain)
     } else if narrows() {
-        Some(Verdict::NarrowsStripe)
+        Some(CandidateVerdict::NarrowsStripe)
     } else if !draft.has_migration_slot(index, volume) {
-        Some(Verdict::Migrating)
+        Some(CandidateVerdict::Migrating)
     } else {
-        (lacks_space && purpose != Purpose::ReliefIfVacated).then_some(Verdict::NoSpace)
+        (lacks_space && purpose != Purpose::ReliefIfVacated).then_some(CandidateVerdict::NoSpace)
     }
 }
 
@@ -195,5 +195,5 @@ pub(super) fn chosen(offers: &[Offer]) -> Option<Offer> {
 
 /// Whether a server that is free of other obstacles is busy with other migrations.
 pub(super) fn is_queued(offers: &[Offer]) -> bool {
-    offers.iter().any(|offer| offer.obstacle == Some(Verdict::Migrating))
+    offers.iter().any(|offer| offer.obstacle == Some(CandidateVerdict::Migrating))
 }

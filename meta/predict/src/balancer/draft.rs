@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Cluster, Goal, Members, Policy, Segment, Timeline, Volume,
+    Cluster, Goal, Members, RoundLimits, Segment, Timeline, Volume,
     overload::Overload,
     table::{Shares, Table, Weights},
     timeline::IMMINENT_STEPS,
@@ -86,7 +86,7 @@ pub(super) fn transfers<'a>(
 
 pub(super) struct Draft<'a> {
     pub(super) table: Table<'a>,
-    pub(super) policy: &'a Policy,
+    pub(super) policy: &'a RoundLimits,
     /// The segments that each server held at the start.
     pub(super) residents: Vec<Vec<Key>>,
     pub(super) journal: Vec<Change>,
@@ -106,7 +106,7 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(table: Table<'a>, policy: &'a Policy) -> Self {
+    pub(super) fn new(table: Table<'a>, policy: &'a RoundLimits) -> Self {
         let Cluster { servers, volumes } = table.cluster;
         let mut residents = vec![Vec::new(); servers.len()];
         for (volume, Volume { segments, .. }) in (0..).zip(volumes) {

@@ -9,7 +9,7 @@ use super::{
     table::highest,
     timeline::MARGIN_STEPS,
 };
-use crate::planner::{Destination, Hold, Verdict};
+use crate::planner::{CandidateVerdict, Destination, Hold};
 
 /// Handovers stop at this share of the limit. The margin absorbs the demand that a saturated server hides.
 const RELIEVED: f32 = 0.6;
@@ -141,19 +141,19 @@ fn assess(draft: &Draft<'_>, key: Key, to: &Members, overload: &Overload) -> Vec
     let entry = |server: usize| {
         let utilisation = utilisation(draft, key, server, overload);
         let verdict = if server == winner {
-            Verdict::Primary
+            CandidateVerdict::Primary
         } else if !draft.cluster().servers[server].accepting {
-            Verdict::Unavailable
+            CandidateVerdict::Unavailable
         } else if utilisation > draft.table.limit_with(server, volume) {
-            Verdict::NoHeadroom
+            CandidateVerdict::NoHeadroom
         } else if utilisation <= winning
             && draft.distance(volume, server) > draft.distance(volume, winner)
         {
-            Verdict::Farther
+            CandidateVerdict::Farther
         } else if (utilisation - winning).abs() < 0.01 {
-            Verdict::Tied
+            CandidateVerdict::Tied
         } else {
-            Verdict::LessHeadroom
+            CandidateVerdict::LessHeadroom
         };
         let server = draft.cluster().servers[server].name.clone();
         Destination { server, utilisation: utilisation.into(), verdict }

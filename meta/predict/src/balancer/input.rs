@@ -168,7 +168,7 @@ pub struct Cluster {
 
 /// The limits of one planning round. They are integers, so no model output affects them.
 #[derive(Clone, Debug)]
-pub struct Policy {
+pub struct RoundLimits {
     /// The measured rate of copying and verifying.
     pub bytes_per_second: f64,
     /// The time between the switch and the end of a migration.

@@ -37,9 +37,9 @@ mod troughs;
 pub use curves::curves;
 use draft::Draft;
 pub use input::{
-    Cluster, Cost, Freedom, Members, Policy, REPLICAS_MAX, Segment, Server, Volume, defaults,
+    Cluster, Cost, Freedom, Members, REPLICAS_MAX, RoundLimits, Segment, Server, Volume, defaults,
 };
-pub use output::{Move, Outlook, Plan, Proposal};
+pub use output::{BalancingPlan, Move, Outlook, Proposal};
 use overload::{Basis, Overload};
 pub use proximity::{
     Approach, Arrival, Followed, Reader, follow, follow_now, is_nearer, is_noticeable,
@@ -108,11 +108,11 @@ pub fn outlook(cluster: &Cluster, timeline: &Timeline) -> Vec<Outlook> {
 }
 
 /// Plans one round. The same input always gives the same plan.
-pub fn plan(cluster: &Cluster, timeline: &Timeline, policy: &Policy) -> Plan {
+pub fn plan(cluster: &Cluster, timeline: &Timeline, policy: &RoundLimits) -> BalancingPlan {
     let table = Table::new(cluster, timeline);
     let servers: Vec<_> = (0..cluster.servers.len()).map(|server| table.outlook(server)).collect();
     if (0..servers.len()).all(|server| table.next_overload(server).is_none()) {
-        return Plan { servers, ..Plan::default() };
+        return BalancingPlan { servers, ..BalancingPlan::default() };
     }
     let draft = &mut Draft::new(table, policy);
     let lasting = Goal::Lasting(Weights::of(timeline.weights().into_iter().enumerate()));
@@ -153,7 +153,11 @@ pub fn plan(cluster: &Cluster, timeline: &Timeline, policy: &Policy) -> Plan {
     for proposal in proposals.iter().filter(|proposal| proposal.bytes > 0) {
         draft.held.remove(&proposal.volume);
     }
-    Plan { proposals, held: std::mem::take(&mut draft.held).into_iter().collect(), servers }
+    BalancingPlan {
+        proposals,
+        held: std::mem::take(&mut draft.held).into_iter().collect(),
+        servers,
+    }
 }
 
 /// Calls `relieve` for each server that `find` gives an overload when its turn comes. Earlier overloads come first,

@@ -42,7 +42,7 @@ pub struct Outlook {
 
 /// The result of a planning round.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plan {
+pub struct BalancingPlan {
     /// What to start now. A volume has at most one handover proposal, followed by at most one migration.
     pub proposals: Vec<Proposal>,
     /// The volumes that remain at risk of overload, with the cause.

@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use super::{
-    Cluster, Freedom, Members, Move, Policy, Proposal, Timeline,
+    Cluster, Freedom, Members, Move, Proposal, RoundLimits, Timeline,
     copy::{FAILURES_MAX, MANY_REPLICAS, restriction},
     defaults,
     destination::{ALTERNATIVES_MAX, Purpose, obstacle},
@@ -16,7 +16,7 @@ use super::{
     propose,
     table::{Table, Weights},
 };
-use crate::planner::{Destination, Hold, Reason, Verdict};
+use crate::planner::{CandidateVerdict, Destination, Hold, Reason};
 
 /// A volume's moves must bring this many reads per second nearer, and this share of its reads.
 const READS_MIN: f32 = 1.0;
@@ -89,7 +89,7 @@ pub struct Followed {
 pub fn follow(
     cluster: &Cluster,
     timeline: &Timeline,
-    policy: &Policy,
+    policy: &RoundLimits,
     readers: &[Reader],
     earlier: &[Proposal],
 ) -> Followed {
@@ -145,7 +145,7 @@ pub fn follow(
 pub fn follow_now(
     cluster: &Cluster,
     timeline: &Timeline,
-    policy: &Policy,
+    policy: &RoundLimits,
     reader: &Reader,
 ) -> Result<Vec<Move>, Hold> {
     let mut round = Round { is_requested: true, ..Round::new(cluster, timeline, policy) };
@@ -162,7 +162,7 @@ pub fn follow_now(
         .collect())
 }
 
-impl Policy {
+impl RoundLimits {
     /// Keeps half of the migrations, and a quarter of the daily byte budget, for the relief of overload.
     #[must_use]
     pub fn for_proximity(&self, budget_bytes_per_day: u64) -> Self {
@@ -193,7 +193,7 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    fn new(cluster: &'a Cluster, timeline: &'a Timeline, policy: &'a Policy) -> Self {
+    fn new(cluster: &'a Cluster, timeline: &'a Timeline, policy: &'a RoundLimits) -> Self {
         let mut draft = Draft::new(Table::new(cluster, timeline), policy);
         for (free, server) in draft.free_bytes.iter_mut().zip(&cluster.servers) {
             *free = server.spare_bytes.min(server.free_bytes).into();
@@ -230,7 +230,7 @@ impl<'a> Round<'a> {
     }
 
     /// Why the segment should not be led by the first of `to`, if there is a reason.
-    fn objection(&self, reader: &Reader, key: Key, to: &Members) -> Option<Verdict> {
+    fn objection(&self, reader: &Reader, key: Key, to: &Members) -> Option<CandidateVerdict> {
         let segment = self.draft.segment(key);
         let servers = &self.draft.cluster().servers;
         let old = &servers[segment.members[0] as usize];
@@ -238,16 +238,16 @@ impl<'a> Round<'a> {
         let saved = reader.distance(segment.members[0]).saturating_sub(reader.distance(to[0]));
         let mut gained = transfers(segment, &segment.members, to).filter(|t| t.0 == to[0] as usize);
         if !new.accepting {
-            Some(Verdict::Unavailable)
+            Some(CandidateVerdict::Unavailable)
         } else if self.involved.contains(&(to[0] as usize)) {
-            Some(Verdict::Migrating)
+            Some(CandidateVerdict::Migrating)
         } else if new.tier > old.tier && new.latency > old.latency + f64::from(saved) / 1e6 {
-            Some(Verdict::Slower)
+            Some(CandidateVerdict::Slower)
         } else if reader.relieved.contains(&(segment.index, to[0]))
             || gained
                 .any(|(server, shares)| !self.draft.table.absorbs(server, key.volume(), shares))
         {
-            Some(Verdict::NoHeadroom)
+            Some(CandidateVerdict::NoHeadroom)
         } else {
             None
         }
@@ -270,14 +270,18 @@ impl<'a> Round<'a> {
                 let is_near = is_nearer(reader.distance(to[0]), reader.distance(members[0]));
                 (
                     to,
-                    if is_near { self.objection(reader, key, &to) } else { Some(Verdict::Farther) },
+                    if is_near {
+                        self.objection(reader, key, &to)
+                    } else {
+                        Some(CandidateVerdict::Farther)
+                    },
                 )
             };
             let mut offers: Vec<_> = (1..members.len()).map(assess).collect();
             offers.sort_by_key(|(to, objection)| (objection.is_some(), reader.distance(to[0])));
             if let Some(&(to, None)) = offers.first() {
                 let verdicts = offers.iter().map(|(to, objection)| (to[0], *objection));
-                self.apply(key, to, Verdict::Primary, verdicts.collect());
+                self.apply(key, to, CandidateVerdict::Primary, verdicts.collect());
                 moved += reads;
             }
         }
@@ -372,7 +376,8 @@ impl<'a> Round<'a> {
                 let objection =
                     obstacle(draft, key, source as usize, server as usize, Purpose::Approach)
                         .or_else(|| {
-                            restriction(draft, key, source as usize).map(|_| Verdict::Migrating)
+                            restriction(draft, key, source as usize)
+                                .map(|_| CandidateVerdict::Migrating)
                         })
                         .or_else(|| self.objection(reader, key, &to));
                 objection.map_or(Ok(to), Err)
@@ -381,7 +386,10 @@ impl<'a> Round<'a> {
             let Some(mut to) = offers.iter().find_map(|offer| offer.ok()) else {
                 // The source that came nearest to success explains the failure best.
                 let objections = offers.iter().filter_map(|offer| offer.err());
-                verdicts.push((server, objections.min_by_key(|v| *v == Verdict::SharedDomain)));
+                verdicts.push((
+                    server,
+                    objections.min_by_key(|v| *v == CandidateVerdict::SharedDomain),
+                ));
                 continue;
             };
             let leads = reader.arrival != Arrival::Standby;
@@ -392,7 +400,7 @@ impl<'a> Round<'a> {
             self.apply(
                 key,
                 to,
-                if leads { Verdict::Primary } else { Verdict::Secondary },
+                if leads { CandidateVerdict::Primary } else { CandidateVerdict::Secondary },
                 verdicts,
             );
             return Ok(());
@@ -405,8 +413,8 @@ impl<'a> Round<'a> {
         &mut self,
         key: Key,
         to: Members,
-        role: Verdict,
-        verdicts: Vec<(u32, Option<Verdict>)>,
+        role: CandidateVerdict,
+        verdicts: Vec<(u32, Option<CandidateVerdict>)>,
     ) {
         let source = self.draft.members(key)[0] as usize;
         let near = self.draft.timeline().near;
@@ -419,11 +427,16 @@ impl<'a> Round<'a> {
             has_begun: false,
         };
         self.draft.apply(key, to, &occasion).reason = Reason::Proximity;
-        let entry = |(rank, (server, objection)): (usize, (u32, Option<Verdict>))| Destination {
-            server: self.draft.cluster().servers[server as usize].name.clone(),
-            utilisation: self.draft.table.peak(server as usize).into(),
-            verdict: objection.unwrap_or(if rank == 0 { role } else { Verdict::Farther }),
-        };
+        let entry =
+            |(rank, (server, objection)): (usize, (u32, Option<CandidateVerdict>))| Destination {
+                server: self.draft.cluster().servers[server as usize].name.clone(),
+                utilisation: self.draft.table.peak(server as usize).into(),
+                verdict: objection.unwrap_or(if rank == 0 {
+                    role
+                } else {
+                    CandidateVerdict::Farther
+                }),
+            };
         let destinations = verdicts.into_iter().take(1 + ALTERNATIVES_MAX).enumerate().map(entry);
         let destinations = destinations.collect();
         if let Some(change) = self.draft.journal.last_mut() {

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
     Config, Context, Forecaster, INDICATORS, Quantiles,
-    recurrent::{CELLS, Matrix, Optimiser, State, Weights},
+    recurrent::{CELLS, Matrix, Optimiser, RecurrentState, Weights},
     seasonal::Season,
 };
 
@@ -92,7 +92,7 @@ impl Network {
         let windows: Vec<_> = (0..BATCH).map(&mut draw).collect();
         // The loss is the mean over this many outputs.
         let terms = ((WINDOW - WARM_UP) * BATCH * self.weights.head.ncols()) as f32;
-        let mut state = State::zero(BATCH);
+        let mut state = RecurrentState::zero(BATCH);
         let mut steps = Vec::with_capacity(WINDOW);
         for index in 0..WINDOW {
             let mut inputs = Vec::new();
@@ -131,7 +131,7 @@ impl Network {
             cell.extend(memory.cell);
         }
         let rows = batch.len();
-        let state = State { hidden: matrix(rows, hidden), cell: matrix(rows, cell) };
+        let state = RecurrentState { hidden: matrix(rows, hidden), cell: matrix(rows, cell) };
         let step = self.weights.step(&matrix(rows, inputs), state);
         for (row, (context, memory)) in batch.iter_mut().enumerate() {
             memory.hidden = std::array::from_fn(|i| step.after.hidden[(row, i)]);

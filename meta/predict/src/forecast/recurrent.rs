@@ -24,12 +24,12 @@ pub(super) struct Weights {
 }
 
 #[derive(Clone)]
-pub(super) struct State {
+pub(super) struct RecurrentState {
     pub(super) hidden: Matrix,
     pub(super) cell: Matrix,
 }
 
-impl State {
+impl RecurrentState {
     pub(super) fn zero(rows: usize) -> Self {
         Self { hidden: Matrix::zeros((rows, CELLS)), cell: Matrix::zeros((rows, CELLS)) }
     }
@@ -37,12 +37,12 @@ impl State {
 
 /// The result of one step, with the intermediate values that its gradient needs.
 pub(super) struct Step {
-    before: State,
+    before: RecurrentState,
     /// The gates after their activation functions.
     gates: Matrix,
     /// The new hidden state, followed by the inputs.
     features: Matrix,
-    pub(super) after: State,
+    pub(super) after: RecurrentState,
     pub(super) outputs: Matrix,
 }
 
@@ -66,9 +66,9 @@ impl Weights {
         zeroed
     }
 
-    pub(super) fn step(&self, inputs: &Matrix, before: State) -> Step {
+    pub(super) fn step(&self, inputs: &Matrix, before: RecurrentState) -> Step {
         let mut gates = inputs.dot(&self.input.t()) + before.hidden.dot(&self.recurrent.t());
-        let mut after = State::zero(inputs.nrows());
+        let mut after = RecurrentState::zero(inputs.nrows());
         for (at, &previous) in before.cell.indexed_iter() {
             let [input, forget, candidate, output] = gates_of(at.0, at.1);
             for gate in [input, forget, output] {
@@ -87,7 +87,8 @@ impl Weights {
     pub(super) fn gradient(&self, steps: &[(Step, Matrix)]) -> Self {
         let mut gradient = self.zeroed();
         // The gradient by the state that the current step passes to the next one.
-        let mut carried = State::zero(steps.first().map_or(0, |(step, _)| step.outputs.nrows()));
+        let mut carried =
+            RecurrentState::zero(steps.first().map_or(0, |(step, _)| step.outputs.nrows()));
         for (step, by_outputs) in steps.iter().rev() {
             gradient.head += &step.features.t().dot(by_outputs);
             carried.hidden += &by_outputs.dot(&self.head.slice(s![..CELLS, ..]).t());
@@ -171,7 +172,7 @@ mod tests {
         let sequence: Vec<_> =
             (0..5).map(|_| (matrix(rows, width), matrix(rows, outputs))).collect();
         let run = |weights: &Weights| {
-            let mut state = State::zero(rows);
+            let mut state = RecurrentState::zero(rows);
             let steps = sequence.iter().map(|(inputs, factors)| {
                 let step = weights.step(inputs, state.clone());
                 state = step.after.clone();

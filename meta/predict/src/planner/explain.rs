@@ -59,7 +59,7 @@ pub struct Destination {
     /// Forecast peak utilisation with the volume.
     pub utilisation: f64,
     /// The result.
-    pub verdict: Verdict,
+    pub verdict: CandidateVerdict,
 }
 
 /// Why a server was or was not chosen.
@@ -67,7 +67,7 @@ pub struct Destination {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "`describe` documents the variants")]
-pub enum Verdict {
+pub enum CandidateVerdict {
     Primary,
     Secondary,
     Unavailable,
@@ -85,7 +85,7 @@ pub enum Verdict {
     Slower,
 }
 
-impl Verdict {
+impl CandidateVerdict {
     /// Returns the verdict in words.
     pub fn describe(self) -> &'static str {
         match self {

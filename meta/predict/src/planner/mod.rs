@@ -7,7 +7,7 @@ mod explain;
 use tidewater_proto::numeric::Backoff;
 
 pub use demand::{Demand, Objective};
-pub use explain::{Destination, Explanation, Hold, Reason, Verdict};
+pub use explain::{CandidateVerdict, Destination, Explanation, Hold, Reason};
 
 /// The utilisation above which a server counts as overloaded.
 pub const UTILISATION_MAX: f64 = 0.8;

@@ -8,8 +8,8 @@ use super::workload::Rates;
 use crate::{
     affinity::{Affinity, HeatScale},
     balancer::{
-        Arrival, Cluster, Cost, Freedom, Load, Members, Policy, Proposal, Reader, Segment, Server,
-        Timeline, Volume, defaults, follow, plan,
+        Arrival, Cluster, Cost, Freedom, Load, Members, Proposal, Reader, RoundLimits, Segment,
+        Server, Timeline, Volume, defaults, follow, plan,
     },
     planner::UTILISATION_MAX,
 };
@@ -232,7 +232,7 @@ impl Fleet {
         self.describe(loads);
         self.spent.retain(|&(time, _)| time > self.now - DAY_SECONDS);
         let spent = self.spent.iter().map(|&(_, bytes)| bytes).sum();
-        let policy = Policy {
+        let policy = RoundLimits {
             bytes_per_second: defaults::COPY_BYTES_PER_SECOND,
             probation_seconds: self.probation_seconds(),
             budget_bytes: defaults::BUDGET_BYTES.saturating_sub(spent),
@@ -266,7 +266,7 @@ impl Fleet {
     fn approaches(
         &self,
         timeline: &Timeline,
-        policy: &Policy,
+        policy: &RoundLimits,
         reliefs: &[Proposal],
     ) -> Vec<Proposal> {
         let reader = |(volume, own): (usize, &Volume)| {

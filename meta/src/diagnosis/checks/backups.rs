@@ -6,7 +6,7 @@ use tidewater_proto::{ids::VolumeId, rpc, template::former_name};
 use crate::{
     diagnosis::Problem,
     state::{
-        State,
+        ClusterState,
         backup::{Expectation, LastBackup},
         job::Task,
     },
@@ -30,7 +30,7 @@ fn describe_gap(last: Option<&LastBackup>, expected: Expectation, now_ms: u64) -
 }
 
 /// Whether schedules back the volume up: it is not a standby, a retired template or an unfinished import.
-fn is_eligible(state: &State, id: VolumeId, name: &str) -> bool {
+fn is_eligible(state: &ClusterState, id: VolumeId, name: &str) -> bool {
     let task = state.jobs.rows.get(&id).map(|row| &row.task);
     state.standby(id).is_none()
         && former_name(name, id).is_none()
@@ -39,7 +39,7 @@ fn is_eligible(state: &State, id: VolumeId, name: &str) -> bool {
 
 /// The message for a volume whose backup is overdue in any repository. The cluster knows the schedules' prefixes, so
 /// this includes a volume that its schedule has never seen.
-fn overdue_message(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
+fn overdue_message(state: &ClusterState, id: VolumeId, now_ms: u64) -> Option<String> {
     let volume = state.volumes.get(&id)?;
     let row = state.policies.backups.rows.get(&id);
     let own = row.and_then(|row| row.expected);
@@ -65,7 +65,7 @@ fn overdue_message(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
 }
 
 /// The volumes outside the trash whose backup is overdue.
-pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<Problem> {
+pub(crate) fn overdue(state: &ClusterState, now_ms: u64) -> Vec<Problem> {
     let tables = &state.policies.backups;
     if tables.rows.len() + tables.schedules.len() == 0 {
         return Vec::new();
@@ -77,13 +77,13 @@ pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<Problem> {
 }
 
 /// The name and status of each volume outside the trash that has a recorded or an expected backup.
-pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<(String, rpc::BackupStatus)> {
+pub(crate) fn statuses(state: &ClusterState, now_ms: u64) -> Vec<(String, rpc::BackupStatus)> {
     let names = state.index.names.iter();
     names.filter_map(|(name, &id)| of(state, id, now_ms).map(|own| (name.clone(), own))).collect()
 }
 
 /// The status of a volume that has a recorded or an expected backup.
-pub(crate) fn of(state: &State, volume: VolumeId, now_ms: u64) -> Option<rpc::BackupStatus> {
+pub(crate) fn of(state: &ClusterState, volume: VolumeId, now_ms: u64) -> Option<rpc::BackupStatus> {
     let overdue = overdue_message(state, volume, now_ms).is_some();
     let Some(row) = state.policies.backups.rows.get(&volume) else {
         return overdue.then(|| rpc::BackupStatus { overdue, ..rpc::BackupStatus::default() });

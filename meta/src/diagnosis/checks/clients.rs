@@ -10,14 +10,14 @@ use tidewater_proto::{
 use crate::{
     diagnosis::{Observations, Problem},
     health::detector::{Detector, Millis},
-    state::State,
+    state::ClusterState,
 };
 
 /// The age of a request at which health reports it.
 const STUCK_AFTER: Millis = 10_000;
 
 /// A request's wait includes the time since its last report, because the client has not reported its completion.
-pub(crate) fn stuck(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
+pub(crate) fn stuck(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Problem> {
     let mut found = Vec::new();
     for (report, name, holder) in detector.clients.with_holders(state) {
         for entry in &report.stuck {
@@ -48,7 +48,7 @@ pub(crate) fn stuck(state: &State, detector: &Detector, now: Millis) -> Vec<Prob
     found
 }
 
-pub(crate) fn unreachable_servers(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn unreachable_servers(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let clients = &observed.detector.clients;
     let mut found = BTreeSet::new();
     for (report, name, holder) in clients.with_holders(state) {

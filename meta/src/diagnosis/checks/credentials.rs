@@ -7,7 +7,7 @@ use tidewater_proto::units::counted;
 use crate::{
     diagnosis::{Observations, Problem},
     health::processes::{Kind, Reporter},
-    state::{State, rows::Liveness},
+    state::{ClusterState, rows::Liveness},
 };
 
 /// Processes named in one message.
@@ -15,7 +15,7 @@ const NAMED_MAX: usize = 10;
 
 /// The TLS reports of the meta nodes and chunkservers. The leader comes first, so that its revocation lists are the
 /// reference among lists of equal length.
-fn server_credentials(state: &State, observed: &Observations) -> Vec<Reporter> {
+fn server_credentials(state: &ClusterState, observed: &Observations) -> Vec<Reporter> {
     let meta_nodes =
         [(observed.leader, &observed.leader_health)].into_iter().chain(observed.peer_reports());
     let meta_nodes = meta_nodes.map(|(id, health)| (id.to_string(), health));
@@ -37,7 +37,7 @@ fn running<'a>(
         .filter(|process| process.kind != Kind::Silent)
 }
 
-pub(crate) fn revocations_differ(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn revocations_differ(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);
     // Silent processes count too, because a stalled process would accept a revoked certificate when it resumes.
     let all: Vec<_> = servers.iter().chain(&observed.client_credentials).collect();
@@ -77,7 +77,7 @@ fn lacking_revocations(all: &[&Reporter], published_hash: u64) -> Vec<Problem> {
 
 /// Names the attached clients whose release is too old to fetch revocation lists. Such a client sends no heartbeats,
 /// and its host is not among the `hosts` that send TLS reports.
-fn unsubscribed(state: &State, hosts: &BTreeSet<String>) -> BTreeSet<Problem> {
+fn unsubscribed(state: &ClusterState, hosts: &BTreeSet<String>) -> BTreeSet<Problem> {
     if state.security.revocations.hash() == 0 {
         return BTreeSet::new();
     }
@@ -91,7 +91,7 @@ fn unsubscribed(state: &State, hosts: &BTreeSet<String>) -> BTreeSet<Problem> {
 }
 
 /// One finding per certificate, the earliest expiry first.
-pub(crate) fn expiring(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn expiring(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);
     let reported = running(&servers, observed).flat_map(|process| {
         process.tls.expiring.iter().map(move |due| (due, Some(process.name.as_str())))
@@ -113,7 +113,7 @@ pub(crate) fn expiring(state: &State, observed: &Observations) -> Vec<Problem> {
     findings.collect()
 }
 
-pub(crate) fn reload_failed(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn reload_failed(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);
     let failed =
         running(&servers, observed).filter(|process| !process.tls.reload_failure.is_empty());
@@ -123,7 +123,7 @@ pub(crate) fn reload_failed(state: &State, observed: &Observations) -> Vec<Probl
     problems.collect()
 }
 
-pub(crate) fn renewal_failed(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn renewal_failed(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);
     let failed =
         running(&servers, observed).filter(|process| !process.tls.renewal_failure.is_empty());
@@ -131,7 +131,7 @@ pub(crate) fn renewal_failed(state: &State, observed: &Observations) -> Vec<Prob
 }
 
 /// One finding for all processes that accept plaintext.
-pub(crate) fn plaintext_accepted(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn plaintext_accepted(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);
     let permissive = running(&servers, observed).filter(|process| process.tls.accepts_plaintext);
     let names: Vec<_> = permissive.map(|process| process.name.as_str()).take(NAMED_MAX).collect();

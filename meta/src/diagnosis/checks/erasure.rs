@@ -3,11 +3,15 @@
 use crate::{
     diagnosis::Problem,
     schedule::erasure::{placement::Pool, status},
-    state::{State, size::Sizes},
+    state::{ClusterState, size::Sizes},
 };
 
 /// The volumes whose fragments cannot be placed on the servers of `pool`.
-pub(crate) fn policy_unmet(state: &State, pool: &Pool<'_>, sizes: Sizes<'_>) -> Vec<Problem> {
+pub(crate) fn policy_unmet(
+    state: &ClusterState,
+    pool: &Pool<'_>,
+    sizes: Sizes<'_>,
+) -> Vec<Problem> {
     let volumes = state.erasure.policies.iter().filter_map(|(id, _)| state.volumes.get(id));
     let blocked = volumes.filter(|volume| volume.trashed.is_none()).filter_map(|volume| {
         let why = status::blocked(state, sizes, pool, volume)?;
@@ -18,7 +22,7 @@ pub(crate) fn policy_unmet(state: &State, pool: &Pool<'_>, sizes: Sizes<'_>) -> 
 
 /// The volumes whose replicas survive fewer losses than their scheme. Coded data is
 /// read through the replica set, so the extra parity protects nothing.
-pub(crate) fn underprotected(state: &State) -> impl Iterator<Item = Problem> {
+pub(crate) fn underprotected(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.erasure.policies.iter().filter_map(|(id, policy)| {
         let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
         let name = &volume.name;

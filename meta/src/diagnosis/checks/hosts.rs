@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     diagnosis::Problem,
-    state::{State, domains::zone, hosts::Purpose, rows::Topology},
+    state::{ClusterState, domains::zone, hosts::Purpose, rows::Topology},
 };
 
 /// The most hosts that one message names.
 const NAMED_MAX: usize = 5;
 
-pub(crate) fn out_of_service(state: &State) -> Vec<Problem> {
+pub(crate) fn out_of_service(state: &ClusterState) -> Vec<Problem> {
     let problems = state.hosts.withdrawn.iter().map(|(name, row)| {
         let message = match row.purpose {
             Purpose::Maintenance { .. } => {
@@ -26,7 +26,7 @@ pub(crate) fn out_of_service(state: &State) -> Vec<Problem> {
 }
 
 /// Placement treats the unlabelled hosts of a zone as one rack, which is correct only for a single host.
-pub(crate) fn missing_racks(state: &State) -> Vec<Problem> {
+pub(crate) fn missing_racks(state: &ClusterState) -> Vec<Problem> {
     let mut racks = BTreeMap::new();
     let mut unlabelled = BTreeMap::<_, BTreeSet<&str>>::new();
     for at in state.servers.values().filter(|row| !row.draining).map(|row| &row.topology) {
@@ -52,7 +52,7 @@ pub(crate) fn missing_racks(state: &State) -> Vec<Problem> {
 }
 
 /// The planner compares the labels of clients with those of servers, so both must use the same names.
-pub(crate) fn differing_zones(state: &State) -> Vec<Problem> {
+pub(crate) fn differing_zones(state: &ClusterState) -> Vec<Problem> {
     let mut servers = BTreeMap::<&str, Vec<&Topology>>::new();
     for at in state.servers.values().map(|row| &row.topology).filter(|at| !at.host.is_empty()) {
         servers.entry(&at.host).or_default().push(at);

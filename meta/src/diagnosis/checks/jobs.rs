@@ -3,7 +3,7 @@
 use crate::{
     diagnosis::Problem,
     schedule::jobs::{Job, Status},
-    state::{State, snapshot::SnapshotKey},
+    state::{ClusterState, snapshot::SnapshotKey},
 };
 
 pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
@@ -15,7 +15,7 @@ pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
     problems.collect()
 }
 
-pub(crate) fn unfinished_rollbacks(state: &State, jobs: &[Job]) -> Vec<Problem> {
+pub(crate) fn unfinished_rollbacks(state: &ClusterState, jobs: &[Job]) -> Vec<Problem> {
     let interrupted = jobs.iter().filter(|job| job.status == Status::Interrupted);
     let problems = interrupted.map(|Job { id, subject, volume, .. }| {
         if let Some(volume) = *volume

@@ -4,10 +4,10 @@ use tidewater_proto::ids::MetaId;
 
 use crate::{
     diagnosis::{Observations, Problem},
-    state::{State, apply::floor, domains::count_hosts},
+    state::{ClusterState, apply::floor, domains::count_hosts},
 };
 
-pub(crate) fn volumes_needing_both_hosts(state: &State, _: &Observations) -> Vec<Problem> {
+pub(crate) fn volumes_needing_both_hosts(state: &ClusterState, _: &Observations) -> Vec<Problem> {
     if count_hosts(state.servers.values()) != 2 {
         return Vec::new();
     }
@@ -29,7 +29,7 @@ pub(crate) fn volumes_needing_both_hosts(state: &State, _: &Observations) -> Vec
     problems.collect()
 }
 
-pub(crate) fn witnesses_on_storage_hosts(state: &State, _: &Observations) -> Vec<Problem> {
+pub(crate) fn witnesses_on_storage_hosts(state: &ClusterState, _: &Observations) -> Vec<Problem> {
     let stores_data = |host: &&str| state.servers.values().any(|row| row.topology.host == *host);
     let problems = state.witnesses().filter_map(|node| {
         let host = state.meta_host(node).filter(stores_data)?;

@@ -4,17 +4,17 @@ use tidewater_proto::ids::MetaId;
 
 use crate::{
     diagnosis::{Observations, Problem},
-    state::State,
+    state::ClusterState,
 };
 
-pub(crate) fn down(_: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn down(_: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let peers = observed.peers.iter();
     peers
         .filter_map(|(id, result)| Some((id.to_string(), result.as_ref().err()?.clone())))
         .collect()
 }
 
-pub(crate) fn hung_disks(_: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn hung_disks(_: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let problems = observed.meta_reports().flat_map(|(id, health)| {
         health.sick_disks.iter().map(move |disk| (id.to_string(), disk.reason.clone()))
     });
@@ -22,7 +22,7 @@ pub(crate) fn hung_disks(_: &State, observed: &Observations) -> Vec<Problem> {
 }
 
 /// Names the nodes whose state differs from the majority's, or every compared node if no state has a majority.
-pub(crate) fn diverged(_: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn diverged(_: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let hashes = &observed.state_hashes;
     let leader = observed.leader;
     let mut leader_side = vec![leader];

@@ -14,7 +14,7 @@ use crate::{
             picture::{Fault, Pair},
         },
     },
-    state::State,
+    state::ClusterState,
 };
 
 /// Servers or ports named in one list.
@@ -24,7 +24,7 @@ const STILL_HEARD_AFTER: Millis = 3_000;
 
 type Servers = BTreeSet<ServerId>;
 
-pub(crate) fn faults(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn faults(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = of_chunkservers(state, &observed.detector, observed.now);
     found.extend(meta_paths::describe(&observed.meta_paths, observed.leader));
     found.extend(of_clients(state, &observed.detector));
@@ -32,7 +32,11 @@ pub(crate) fn faults(state: &State, observed: &Observations) -> Vec<Problem> {
 }
 
 /// The faults between chunkservers, and from chunkservers to the meta nodes.
-pub(crate) fn of_chunkservers(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
+pub(crate) fn of_chunkservers(
+    state: &ClusterState,
+    detector: &Detector,
+    now: Millis,
+) -> Vec<Problem> {
     let picture = detector.paths.picture();
     let mut found = isolated_hosts(state, picture);
     found.extend(broken_links(state, picture));
@@ -41,7 +45,7 @@ pub(crate) fn of_chunkservers(state: &State, detector: &Detector, now: Millis) -
 }
 
 /// One finding per host whose clients cannot reach servers, apart from those that [`of_chunkservers`] names.
-fn of_clients(state: &State, detector: &Detector) -> Vec<Problem> {
+fn of_clients(state: &ClusterState, detector: &Detector) -> Vec<Problem> {
     let explained = detector.paths.picture().affected();
     let mut found = Vec::new();
     for (host, unreached) in detector.clients.broken_by_host(state) {
@@ -69,12 +73,12 @@ fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     if omitted > 0 { format!("{names} and {omitted} more") } else { names }
 }
 
-fn host(state: &State, server: ServerId) -> &str {
+fn host(state: &ClusterState, server: ServerId) -> &str {
     state.servers.get(&server).map_or("", |row| &row.topology.host)
 }
 
 /// Lists servers with their hosts, such as `s1, s2 (host a)`.
-fn with_hosts(state: &State, servers: &Servers) -> String {
+fn with_hosts(state: &ClusterState, servers: &Servers) -> String {
     let hosts: BTreeSet<_> =
         servers.iter().map(|&id| host(state, id)).filter(|host| !host.is_empty()).collect();
     match hosts.len() {
@@ -85,7 +89,7 @@ fn with_hosts(state: &State, servers: &Servers) -> String {
 }
 
 /// Describes the paths of `faults`, all of which lead in one direction.
-fn describe_direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String> {
+fn describe_direction(state: &ClusterState, faults: &[(Pair, Fault)]) -> Option<String> {
     let (_, first) = faults.first()?;
     let from = faults.iter().map(|((from, _), _)| *from).collect();
     let to = faults.iter().map(|((_, to), _)| *to).collect();
@@ -104,7 +108,7 @@ fn describe_direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String>
 
 /// Describes the lasting faults between `side` and other servers, among those that `includes` accepts.
 fn both_directions(
-    state: &State,
+    state: &ClusterState,
     picture: &Picture,
     side: &Servers,
     includes: impl Fn(Pair) -> bool,
@@ -129,7 +133,7 @@ fn both_directions(
     (!parts.is_empty()).then(|| format!("{}; check {check}", parts.join("; ")))
 }
 
-fn isolated_hosts(state: &State, picture: &Picture) -> Vec<Problem> {
+fn isolated_hosts(state: &ClusterState, picture: &Picture) -> Vec<Problem> {
     let mut hosts = BTreeMap::<_, Servers>::new();
     for &server in picture.isolated.keys() {
         let label = host(state, server);
@@ -143,7 +147,7 @@ fn isolated_hosts(state: &State, picture: &Picture) -> Vec<Problem> {
 }
 
 /// Combines the servers that cannot reach the same peers, so that a split between two sites is one finding.
-fn broken_links(state: &State, picture: &Picture) -> Vec<Problem> {
+fn broken_links(state: &ClusterState, picture: &Picture) -> Vec<Problem> {
     let mut unreachable = BTreeMap::<ServerId, Servers>::new();
     for (&(from, to), fault) in &picture.faults {
         if fault.is_lasting && !picture.is_isolated(from) && !picture.is_isolated(to) {
@@ -168,7 +172,7 @@ fn broken_links(state: &State, picture: &Picture) -> Vec<Problem> {
 }
 
 /// The servers that send no heartbeats, although other servers receive their frames.
-fn unable_to_reach_meta(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
+fn unable_to_reach_meta(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Problem> {
     let is_silent = |server| matches!(detector.judge(server, now), Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
     let live = state.servers.keys().filter(|&&id| detector.judge(id, now) == Liveness::Alive);
     let heard = live.filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.hears);

@@ -11,7 +11,7 @@ use crate::{
         repair::write_room,
     },
     state::{
-        State,
+        ClusterState,
         size::{self, Sizes},
     },
 };
@@ -51,7 +51,7 @@ impl RepairCheck {
         }
     }
 
-    pub(super) fn check(&mut self, state: &State, record: &SegmentRecord, sizes: Sizes<'_>) {
+    pub(super) fn check(&mut self, state: &ClusterState, record: &SegmentRecord, sizes: Sizes<'_>) {
         let needs_spare = record.members.len() + record.learners.len() < record.replicas.into()
             || self.awaits_recovery(record);
         if needs_spare && !self.has_spare(state, record, size::at_least(sizes, record)) {
@@ -63,7 +63,7 @@ impl RepairCheck {
         }
     }
 
-    fn note_unusable_servers(&mut self, state: &State) {
+    fn note_unusable_servers(&mut self, state: &ClusterState) {
         let usable: BTreeSet<_> =
             self.spares.iter().filter(|spare| !spare.low).map(|spare| spare.server).collect();
         self.has_unusable_server =
@@ -71,7 +71,7 @@ impl RepairCheck {
     }
 
     /// Records the servers that satisfy the placement rules for a blocked segment, and so lack only space.
-    fn note_full_servers(&mut self, state: &State, record: &SegmentRecord) {
+    fn note_full_servers(&mut self, state: &ClusterState, record: &SegmentRecord) {
         let occupied: Vec<_> =
             record.members.iter().chain(&record.learners).map(|m| m.server).collect();
         if !self.examined_sets.insert(occupied.clone()) {
@@ -94,7 +94,7 @@ impl RepairCheck {
             && record.members.iter().any(|m| !is_down(m.server) && record.is_current(m.replica))
     }
 
-    fn has_spare(&mut self, state: &State, record: &SegmentRecord, bytes: u64) -> bool {
+    fn has_spare(&mut self, state: &ClusterState, record: &SegmentRecord, bytes: u64) -> bool {
         let live = record.members.iter().filter(|m| !self.down.contains(&m.server)).count();
         let leaves_room = write_room::applies(record, live, self.prefers_redundancy);
         let occupied = record.members.iter().chain(&record.learners).map(|member| member.server);

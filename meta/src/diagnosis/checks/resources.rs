@@ -4,17 +4,17 @@ use tidewater_proto::{rpc::ProcessResources, units::ByteSize};
 
 use crate::{
     diagnosis::{Observations, Problem},
-    state::State,
+    state::ClusterState,
 };
 
 /// A large machine is not short of memory while it has this much left, however small the fraction.
 const AMPLE_BYTES: u64 = 512 << 20;
 
-pub(crate) fn low_open_files(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn low_open_files(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     check_processes(state, observed, open_files_shortage)
 }
 
-pub(crate) fn low_memory(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn low_memory(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     check_processes(state, observed, memory_shortage)
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn has_shortage(resources: &ProcessResources) -> bool {
 }
 
 fn check_processes(
-    state: &State,
+    state: &ClusterState,
     observed: &Observations,
     shortage: fn(&ProcessResources) -> Option<String>,
 ) -> Vec<Problem> {
@@ -70,7 +70,7 @@ fn memory_shortage(resources: &ProcessResources) -> Option<String> {
     Some(format!("{state}; add memory, or the process may be killed"))
 }
 
-pub(crate) fn low_file_systems(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn low_file_systems(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = Vec::new();
     for (server, health) in observed.server_reports(state) {
         for low in &health.low_file_systems {

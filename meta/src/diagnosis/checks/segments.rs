@@ -14,11 +14,14 @@ use super::repair::RepairCheck;
 use crate::{
     diagnosis::{Finding, Findings, Observations},
     schedule::placement::Candidate,
-    state::{State, size::Sizes},
+    state::{ClusterState, size::Sizes},
 };
 
 /// The segments that can have findings, unsorted and with duplicates.
-pub(crate) fn possibly_unhealthy(state: &State, down: &BTreeSet<ServerId>) -> Vec<SegmentId> {
+pub(crate) fn possibly_unhealthy(
+    state: &ClusterState,
+    down: &BTreeSet<ServerId>,
+) -> Vec<SegmentId> {
     let index = &state.index;
     let mut segments: Vec<_> =
         index.unsettled.iter().chain(&index.erasure.unsettled).copied().collect();
@@ -30,7 +33,7 @@ pub(crate) fn possibly_unhealthy(state: &State, down: &BTreeSet<ServerId>) -> Ve
 }
 
 /// The name of a volume outside the trash.
-fn name_of(state: &State, volume: VolumeId) -> Option<&str> {
+fn name_of(state: &ClusterState, volume: VolumeId) -> Option<&str> {
     state.volumes.get(&volume).filter(|row| row.trashed.is_none()).map(|row| row.name.as_str())
 }
 
@@ -57,7 +60,7 @@ impl SegmentCheck {
     pub(crate) fn check(
         &mut self,
         findings: &mut Findings,
-        state: &State,
+        state: &ClusterState,
         batch: &[SegmentId],
         sizes: Sizes<'_>,
     ) {
@@ -182,7 +185,11 @@ pub fn check_restore(findings: &mut Findings, reported: usize, servers: u32, vol
 }
 
 /// Adds one finding per segment with chunks that chunkservers can neither read nor repair.
-pub(crate) fn check_unreadable(findings: &mut Findings, state: &State, observed: &Observations) {
+pub(crate) fn check_unreadable(
+    findings: &mut Findings,
+    state: &ClusterState,
+    observed: &Observations,
+) {
     let mut segments = BTreeMap::<_, BTreeSet<_>>::new();
     for chunk in observed.server_reports(state).flat_map(|(_, health)| &health.unreadable) {
         let segment = SegmentId { volume: VolumeId(chunk.volume), index: chunk.index };

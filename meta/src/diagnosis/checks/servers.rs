@@ -7,7 +7,7 @@ use tidewater_proto::{
 
 use crate::{
     diagnosis::{Finding, Findings, Observations, Problem},
-    state::State,
+    state::ClusterState,
 };
 
 /// Checks a chunkserver. `volumes` are affected if it is full.
@@ -39,7 +39,7 @@ pub fn check_server(findings: &mut Findings, server: &rpc::Server, volumes: &[Vo
 }
 
 /// The volumes that have a replica on `server`.
-pub(crate) fn volumes_on(state: &State, server: ServerId) -> Vec<VolumeId> {
+pub(crate) fn volumes_on(state: &ClusterState, server: ServerId) -> Vec<VolumeId> {
     let from = |volume| {
         let mut segments = state.index.on_server_from(server, SegmentId { volume, index: 0 });
         segments.next().map(|segment| segment.volume)
@@ -47,7 +47,7 @@ pub(crate) fn volumes_on(state: &State, server: ServerId) -> Vec<VolumeId> {
     std::iter::successors(from(VolumeId(0)), |last| from(VolumeId(last.0 + 1))).collect()
 }
 
-pub(crate) fn outdated(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn outdated(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let level = state.feature_level();
     let message =
         format!("the server does not support feature level {level}; upgrade or remove it");
@@ -55,7 +55,7 @@ pub(crate) fn outdated(state: &State, observed: &Observations) -> Vec<Problem> {
 }
 
 /// A device that is both sick and paused is listed once.
-pub(crate) fn sick_devices(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn sick_devices(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = Vec::new();
     for (server, health) in observed.server_reports(state) {
         let is_sick = |name: &str| health.sick_disks.iter().any(|disk| disk.name == name);
@@ -67,7 +67,7 @@ pub(crate) fn sick_devices(state: &State, observed: &Observations) -> Vec<Proble
     found
 }
 
-pub(crate) fn overdue_scrubs(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn overdue_scrubs(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = Vec::new();
     for (server, health) in observed.server_reports(state) {
         let Some(scrub) = &health.late_scrub else { continue };

@@ -9,13 +9,13 @@ use crate::{
     diagnosis::{Finding, Observations, Problem},
     health::standbys::{is_overdue, lag_ms, problems, rows},
     state::{
-        State,
+        ClusterState,
         backup::RecordedProblem,
         standby::{Phase, StandbyRow},
     },
 };
 
-pub(crate) fn behind(state: &State, now_ms: u64) -> Vec<Problem> {
+pub(crate) fn behind(state: &ClusterState, now_ms: u64) -> Vec<Problem> {
     let finding = |(id, row): (VolumeId, &StandbyRow)| {
         let lag = SignedDuration::from_secs((lag_ms(row, now_ms) / 1_000).cast_signed());
         let advice = "check the source's backups and the job that updates the standby";
@@ -33,20 +33,20 @@ pub(crate) fn behind(state: &State, now_ms: u64) -> Vec<Problem> {
     rows(state).filter(|&(id, row)| is_overdue(state, id, row, now_ms)).map(finding).collect()
 }
 
-pub(crate) fn missing(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn missing(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     lasting_problems(state, observed.wall_ms, Finding::StandbyMissing)
 }
 
-pub(crate) fn both_writable(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn both_writable(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     lasting_problems(state, observed.wall_ms, Finding::BothSitesWritable)
 }
 
-pub(crate) fn blocked(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn blocked(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     lasting_problems(state, observed.wall_ms, Finding::StandbyBlocked)
 }
 
 /// A problem that a schedule has reported becomes a finding only after one interval of that schedule.
-fn lasting_problems(state: &State, now_ms: u64, wanted: Finding) -> Vec<Problem> {
+fn lasting_problems(state: &ClusterState, now_ms: u64, wanted: Finding) -> Vec<Problem> {
     // Several schedules can report the same volume, which is listed once.
     let mut found = BTreeMap::new();
     for (row, RecordedProblem { problem, since_ms, .. }) in problems(state) {

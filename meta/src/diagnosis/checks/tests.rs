@@ -25,7 +25,7 @@ use crate::{
     },
     schedule::{fleet, rebalance},
     state::{
-        State,
+        ClusterState,
         command::Command,
         hosts::{self, Purpose},
         layout,
@@ -42,7 +42,11 @@ fn world(servers: u64, volumes: &[&str]) -> World {
     world
 }
 
-fn check(state: &State, down: &BTreeSet<ServerId>, ids: &[SegmentId]) -> Vec<rpc::FindingGroup> {
+fn check(
+    state: &ClusterState,
+    down: &BTreeSet<ServerId>,
+    ids: &[SegmentId],
+) -> Vec<rpc::FindingGroup> {
     let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
     spares.retain(|spare| !down.contains(&spare.server));
     let mut findings = Findings::default();
@@ -87,7 +91,7 @@ fn repair_is_blocked_only_without_a_spare() {
 #[test]
 fn the_only_advice_after_a_host_removal_is_to_add_a_host() {
     let observed = observations(&rpc::ProcessHealth::default());
-    let advice = |state: &State| -> Vec<String> {
+    let advice = |state: &ClusterState| -> Vec<String> {
         let groups = check(state, &[ServerId(3)].into(), &[segment(0)]);
         let repair = groups.iter().find(|group| group.code == "REPAIR_BLOCKED").expect("blocked");
         let mut problems = rebalance::blocked_drains(state, &[], &|_| None);
@@ -293,7 +297,7 @@ fn diverged(differences: &[u64]) -> Vec<Problem> {
         (MetaId(id), Some(HashComparison { index: Revision(10 + id), difference }))
     });
     observed.state_hashes.update(poll.collect());
-    super::meta_nodes::diverged(&State::default(), &observed)
+    super::meta_nodes::diverged(&ClusterState::default(), &observed)
 }
 
 #[test]

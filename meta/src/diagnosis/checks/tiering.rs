@@ -7,7 +7,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 use crate::{
     diagnosis::{Observations, Problem},
     schedule::fleet,
-    state::State,
+    state::ClusterState,
 };
 
 /// Consecutive checks that must find a volume blocked before `health` reports it.
@@ -15,7 +15,7 @@ const BLOCKED_CHECKS: u32 = 3;
 
 /// `blocked_for` counts the consecutive checks in which each of `volumes` had blocked chunks.
 pub(crate) fn policy_unmet(
-    state: &State,
+    state: &ClusterState,
     volumes: &BTreeMap<u64, rpc::VolumeHeat>,
     blocked_for: &BTreeMap<VolumeId, u32>,
 ) -> Vec<Problem> {
@@ -32,7 +32,7 @@ pub(crate) fn policy_unmet(
     unmet.collect()
 }
 
-pub(crate) fn blocked_drains(state: &State, observed: &Observations) -> Vec<Problem> {
+pub(crate) fn blocked_drains(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let drains = state.policies.tiering.drains.iter();
     let drains = drains.flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
     let stuck = drains.filter_map(|(server, device)| {

@@ -31,7 +31,7 @@ use self::{
     picture::{Fault, Pair, pair},
 };
 use super::detector::Millis;
-use crate::state::State;
+use crate::state::ClusterState;
 
 /// Minimum time between reviews. The planner may run after every commit.
 const REVIEW_INTERVAL: Millis = 50;
@@ -63,7 +63,7 @@ const ENTRIES_MAX: usize = 256;
 
 /// What the probes show about a primary's server and a member's server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum PathVerdict {
     /// Both directions have kept working since the primary began to wait, so the fault is not the network's.
     Works,
     /// A direction is broken, or a result is outstanding.
@@ -245,22 +245,22 @@ impl Paths {
     }
 
     /// Judges the paths between a primary on `server` and the member on `other` for which it is waiting.
-    pub(crate) fn verdict(&self, server: ServerId, other: ServerId, now: Millis) -> Verdict {
+    pub(crate) fn verdict(&self, server: ServerId, other: ServerId, now: Millis) -> PathVerdict {
         if self.has_fault(server, other) || !self.picture.works(server, other) {
-            return Verdict::Doubtful;
+            return PathVerdict::Doubtful;
         }
         let Some(primary) = self.nodes.get(&server) else {
             // The primary's own heartbeats are missing, which makes it the likelier culprit.
             return if self.takes_orders(other) {
-                Verdict::Doubtful
+                PathVerdict::Doubtful
             } else {
-                Verdict::Unmeasurable
+                PathVerdict::Unmeasurable
             };
         };
         let can_probe = |id| self.nodes.get(&id).is_some_and(|n| n.takes_orders && !n.is_stalled);
         let wait = self.waits.get(&pair(server, other));
         let Some(wait) = wait.filter(|_| can_probe(server) && can_probe(other)) else {
-            return Verdict::Unmeasurable;
+            return PathVerdict::Unmeasurable;
         };
         let paths = [(server, other), (other, server)].map(|key| self.probes.get(&key));
         // Further probes will either clear such a path or show that it is lossy.
@@ -268,13 +268,13 @@ impl Paths {
         // A gap in the primary's heartbeats delays the probes, and may have the same cause as the wait.
         let deadline = wait.since.max(primary.responsive_from) + VERDICT_TIMEOUT;
         if has_failed || now > primary.heard_at + STALL {
-            Verdict::Doubtful
+            PathVerdict::Doubtful
         } else if paths.iter().all(|path| path.is_some_and(Path::has_finished_run)) {
-            Verdict::Works
+            PathVerdict::Works
         } else if now < deadline {
-            Verdict::Doubtful
+            PathVerdict::Doubtful
         } else {
-            Verdict::Unmeasurable
+            PathVerdict::Unmeasurable
         }
     }
 
@@ -289,7 +289,7 @@ impl Paths {
     }
 
     /// Schedules probes and updates the picture. `live` holds the servers that are not dead.
-    pub(crate) fn review(&mut self, state: &State, live: &BTreeSet<ServerId>, now: Millis) {
+    pub(crate) fn review(&mut self, state: &ClusterState, live: &BTreeSet<ServerId>, now: Millis) {
         if self.reviewed_at.is_some_and(|at| now < at + REVIEW_INTERVAL) {
             return;
         }
@@ -367,7 +367,7 @@ impl Paths {
     }
 
     /// Up to `count` servers with which to test `server`. Those on its own host serve only if there are no others.
-    fn partners(&self, state: &State, server: ServerId, count: usize) -> Vec<ServerId> {
+    fn partners(&self, state: &ClusterState, server: ServerId, count: usize) -> Vec<ServerId> {
         let is_useful = |&(id, node): &(ServerId, &Node)| {
             (node.takes_orders || self.takes_orders(server)) && !self.picture.is_isolated(id)
         };
@@ -387,7 +387,7 @@ impl Paths {
     }
 
     /// Finds out whether `server` is to blame for a failure, unless a survey has just done so.
-    fn examine(&mut self, state: &State, server: ServerId, now: Millis) {
+    fn examine(&mut self, state: &ClusterState, server: ServerId, now: Millis) {
         let Some(node) = self.nodes.get_mut(&server) else { return };
         if node.surveyed_at.is_none_or(|at| now >= at + SURVEY_TIMEOUT) {
             node.surveyed_at = Some(now);
@@ -396,7 +396,7 @@ impl Paths {
     }
 
     /// Begins the first survey of each new server.
-    fn introduce(&mut self, state: &State, live: &BTreeSet<ServerId>, now: Millis) {
+    fn introduce(&mut self, state: &ClusterState, live: &BTreeSet<ServerId>, now: Millis) {
         let new = self.nodes.iter().filter(|(_, node)| node.is_new && node.survey.is_none());
         for server in new.map(|(&id, _)| id).collect::<Vec<_>>() {
             let partners = self.partners(state, server, FIRST_PARTNERS);
@@ -427,7 +427,7 @@ impl Paths {
     }
 
     /// Keeps the blame current, so that a repaired server loses it.
-    fn repeat_surveys(&mut self, state: &State, now: Millis) {
+    fn repeat_surveys(&mut self, state: &ClusterState, now: Millis) {
         for server in self.picture.affected() {
             for partner in self.partners(state, server, PARTNERS) {
                 self.want_both(server, partner, now.saturating_sub(SURVEY_INTERVAL));
@@ -436,7 +436,7 @@ impl Paths {
     }
 
     /// Lets each server probe the next one in turn, which finds faults on paths that carry no traffic.
-    fn rotate(&mut self, state: &State, now: Millis) {
+    fn rotate(&mut self, state: &ClusterState, now: Millis) {
         let is_usable = |server| !self.picture.is_isolated(server);
         let mut turns = Vec::new();
         for (&server, node) in &self.nodes {
@@ -458,7 +458,7 @@ impl Paths {
         }
     }
 
-    fn draw(&self, state: &State) -> Picture {
+    fn draw(&self, state: &ClusterState) -> Picture {
         let faults: BTreeMap<_, _> =
             self.probes.iter().filter_map(|(&key, path)| Some((key, path.fault()?))).collect();
         let surveys = self.nodes.iter().filter_map(|(&id, node)| Some((id, node.survey.as_ref()?)));
@@ -477,7 +477,11 @@ impl Paths {
     }
 
     /// The servers that fail with at least two other hosts, and work with none.
-    fn blame(&self, state: &State, faults: &BTreeMap<Pair, Fault>) -> BTreeMap<ServerId, Fault> {
+    fn blame(
+        &self,
+        state: &ClusterState,
+        faults: &BTreeMap<Pair, Fault>,
+    ) -> BTreeMap<ServerId, Fault> {
         let mut accused = BTreeMap::<ServerId, (Fault, Vec<ServerId>)>::new();
         for (&(from, to), &fault) in faults.iter().filter(|((a, b), _)| !share_host(state, *a, *b))
         {
@@ -513,7 +517,7 @@ impl Paths {
 }
 
 /// Servers without a host label share no host.
-fn share_host(state: &State, a: ServerId, b: ServerId) -> bool {
+fn share_host(state: &ClusterState, a: ServerId, b: ServerId) -> bool {
     let host = |server| state.servers.get(&server).map_or("", |row| row.topology.host.as_str());
     !host(a).is_empty() && host(a) == host(b)
 }

@@ -135,7 +135,7 @@ fn rounds_until_verdict(servers: &mut Servers, mut fails: impl FnMut() -> bool) 
     let waiting = rpc::PathReport { silent: vec![member.0], ..Default::default() };
     (0..50).find(|_| {
         servers.run(1, &waiting, &mut fails);
-        servers.paths.verdict(FAULTY, member, servers.now) != Verdict::Doubtful
+        servers.paths.verdict(FAULTY, member, servers.now) != PathVerdict::Doubtful
     })
 }
 

@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::trend::DAY;
-use crate::state::{State, size};
+use crate::state::{ClusterState, size};
 
 /// A replica that a server has gained or lost.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ impl Segments {
     /// Catches up with `state`, and returns the movements since the previous call. A new segment is not a movement.
     pub(super) fn review(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         stored_bytes: &dyn Fn(SegmentId) -> Option<u64>,
     ) -> Vec<Movement> {
         let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
@@ -92,7 +92,7 @@ impl Segments {
     /// growth of all servers, which unlike them ignores single large writes.
     pub(super) fn end_hour(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         stored_bytes: &dyn Fn(SegmentId) -> Option<u64>,
         total: f64,
     ) -> BTreeMap<SegmentId, f64> {

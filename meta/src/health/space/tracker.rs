@@ -9,7 +9,7 @@ use std::{
 use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::{SERVER_HORIZON, Scope, SpaceMap, Usage, segments::Segments, trend::Trend};
-use crate::state::{State, rows::ServerRow};
+use crate::state::{ClusterState, rows::ServerRow};
 
 /// A server gives up replicas if its peers together last this many times longer.
 const PEERS_FACTOR: f64 = 2.0;
@@ -58,7 +58,7 @@ impl Tracker {
     /// Adds the used bytes of each server at the start of `hour` to the trends.
     pub(crate) fn sample(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         hour: u64,
         used: impl IntoIterator<Item = (ServerId, f64)>,
     ) {
@@ -81,7 +81,7 @@ impl Tracker {
     /// Takes in one telemetry frame, and returns the new forecast.
     pub(crate) fn observe(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         time_ms: u64,
         levels: &BTreeMap<ServerId, Level>,
         stored_bytes: &dyn Fn(SegmentId) -> Option<u64>,
@@ -110,7 +110,7 @@ impl Tracker {
     }
 
     /// Takes moved replicas out of the trends. A replica's growth moves with it.
-    fn review(&mut self, state: &State, stored_bytes: &dyn Fn(SegmentId) -> Option<u64>) {
+    fn review(&mut self, state: &ClusterState, stored_bytes: &dyn Fn(SegmentId) -> Option<u64>) {
         self.series.retain(|scope, _| match scope {
             Scope::Server(id) => state.servers.contains(id),
             Scope::Tier(_) | Scope::Cluster => true,
@@ -130,7 +130,7 @@ impl Tracker {
         }
     }
 
-    fn forecast(&self, state: &State) -> SpaceMap {
+    fn forecast(&self, state: &ClusterState) -> SpaceMap {
         let with_trend = |scope, usage| match self.series.get(&scope) {
             Some(series) => Usage { growth: series.growth, hours: series.trend.hours(), ..usage },
             None => usage,

@@ -24,7 +24,7 @@ use crate::{
     health::detector::Liveness,
     reports::{Clients, Fleet},
     schedule::fleet,
-    state::State,
+    state::ClusterState,
     telemetry::Telemetry,
 };
 
@@ -242,6 +242,6 @@ impl Reviewer {
     }
 }
 
-fn ancestors_of(state: &State, volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+fn ancestors_of(state: &ClusterState, volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     state.snapshots.ancestors(volume).map(|key| key.volume)
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings, checks},
-    state::{State, command::Command, tiering::Op},
+    state::{ClusterState, command::Command, tiering::Op},
     sync::lock,
 };
 
@@ -86,7 +86,7 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, tiering: &Ti
 }
 
 /// The attached volumes whose program differs from the recorded one.
-fn new_owners(state: &State) -> Vec<(VolumeId, String)> {
+fn new_owners(state: &ClusterState) -> Vec<(VolumeId, String)> {
     // Only a program's policy is worth a log entry per attachment.
     if state.policies.tiering.programs.len() == 0 {
         return Vec::new();

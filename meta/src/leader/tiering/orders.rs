@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use super::Reports;
-use crate::state::{State, tiering::Scope};
+use crate::state::{ClusterState, tiering::Scope};
 
 /// A working set is promoted when its forecast peak is this close.
 const PREWARM_LEAD: Duration = Duration::from_mins(15);
@@ -19,7 +19,7 @@ const PREWARM_LEAD: Duration = Duration::from_mins(15);
 pub(crate) type Advice = (Option<f32>, Option<Duration>);
 
 pub(crate) fn orders(
-    state: &State,
+    state: &ClusterState,
     reports: &Reports,
     server: ServerId,
     advise: impl Fn(VolumeId) -> Advice,
@@ -55,7 +55,7 @@ pub(crate) fn orders(
 /// Divides each quota among its replicas in proportion to their demand. A program's volumes share its quota, and
 /// the cluster's quota applies to each volume separately.
 pub(super) fn quota_ratios(
-    state: &State,
+    state: &ClusterState,
     volumes: &BTreeMap<u64, rpc::VolumeHeat>,
 ) -> BTreeMap<VolumeId, f64> {
     let mut members = Vec::new();

@@ -11,7 +11,7 @@ use tidewater_proto::rpc::{self, MetaLinkFault};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use self::verdict::Verdict;
+use self::verdict::LinkAssessment;
 use crate::sync::lock;
 
 pub(crate) use self::picture::{Link, Picture};
@@ -30,12 +30,12 @@ const LAST_RESORT_LEASES: u32 = 5;
 pub(crate) struct Links {
     /// The duration of the leader lease, which is the longest election timeout.
     lease: Duration,
-    state: Mutex<State>,
+    state: Mutex<LinkObservations>,
 }
 
 #[derive(Default)]
-struct State {
-    verdicts: BTreeMap<u64, Verdict>,
+struct LinkObservations {
+    verdicts: BTreeMap<u64, LinkAssessment>,
     reports: BTreeMap<u64, (Instant, rpc::MetaLinks)>,
     /// When each node last acted as the leader.
     led: BTreeMap<u64, Instant>,
@@ -43,9 +43,9 @@ struct State {
     followed: BTreeMap<u64, Instant>,
 }
 
-impl State {
+impl LinkObservations {
     fn can_dial(&self, node: u64) -> bool {
-        self.verdicts.get(&node).is_none_or(Verdict::is_passing)
+        self.verdicts.get(&node).is_none_or(LinkAssessment::is_passing)
     }
 
     fn own_links(&self) -> Vec<rpc::MetaLink> {
@@ -77,7 +77,7 @@ impl Links {
 
     /// Whether the link to node `to` has a fault, or its latest probe failed.
     pub(crate) fn is_in_doubt(&self, to: u64) -> bool {
-        lock(&self.state).verdicts.get(&to).is_some_and(Verdict::is_in_doubt)
+        lock(&self.state).verdicts.get(&to).is_some_and(LinkAssessment::is_in_doubt)
     }
 
     /// This node's verdicts, for a report.

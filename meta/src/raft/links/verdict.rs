@@ -9,7 +9,7 @@ use tidewater_proto::rpc::{self, MetaLinkFault};
 const AGREEING_MIN: u32 = 2;
 
 #[derive(Debug, Default)]
-pub(super) struct Verdict {
+pub(super) struct LinkAssessment {
     fault: MetaLinkFault,
     /// The start of the first probe in the current run of failures.
     failing_since: Option<Instant>,
@@ -21,7 +21,7 @@ pub(super) struct Verdict {
     since_loss: Option<u32>,
 }
 
-impl Verdict {
+impl LinkAssessment {
     /// Records a probe that ran from `began` to `ended`. Failures become a fault once they have lasted for `grace`.
     pub(super) fn record(
         &mut self,
@@ -78,7 +78,7 @@ mod tests {
 
     /// Returns the fault after probes that each have an outcome and take some milliseconds.
     fn fault_after(probes: &[(MetaLinkFault, u64)]) -> MetaLinkFault {
-        let mut verdict = Verdict::default();
+        let mut verdict = LinkAssessment::default();
         let mut began = Instant::now();
         for &(outcome, ms) in probes {
             let ended = began + Duration::from_millis(ms);

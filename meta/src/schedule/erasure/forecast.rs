@@ -7,7 +7,7 @@ use tidewater_proto::{erasure::Order, geometry::CHUNK_BYTES, ids::SegmentId};
 
 use crate::{
     schedule::placement::Candidate,
-    state::{State, command::Command, erasure::Change, predict::Mode},
+    state::{ClusterState, command::Command, erasure::Change, predict::Mode},
 };
 
 /// A segment is thawed when its peak is this close, or within two forecast steps.
@@ -17,7 +17,7 @@ const COMMANDS_MAX: usize = 256;
 
 /// Plans thaws for `peaks`, which gives the time until each segment's peak, and releases expired holds.
 pub(crate) fn plan(
-    state: &State,
+    state: &ClusterState,
     candidates: &[Candidate],
     peaks: &[(SegmentId, Duration)],
     now_ms: u64,

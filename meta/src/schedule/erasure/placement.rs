@@ -13,7 +13,7 @@ use tidewater_proto::{
 use crate::{
     schedule::placement::{Candidate, Needs, pick_where},
     state::{
-        State,
+        ClusterState,
         domains::{zone, zone_limit},
     },
 };
@@ -25,14 +25,14 @@ const REBUILDS_MAX: u32 = 32;
 
 /// The servers that can take a fragment, including the effect of the choices made so far.
 pub(crate) struct Pool<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     /// `copies.learners` counts the fragments being written, and `copies.copies` includes all fragments.
     servers: Vec<Candidate>,
     needs: Needs,
 }
 
 impl<'a> Pool<'a> {
-    pub(crate) fn new(state: &'a State, candidates: &[Candidate]) -> Self {
+    pub(crate) fn new(state: &'a ClusterState, candidates: &[Candidate]) -> Self {
         let mut servers: Vec<_> = candidates.iter().filter(|c| !c.low).cloned().collect();
         for candidate in &mut servers {
             let fragments = state.index.erasure.count(candidate.server);
@@ -43,7 +43,7 @@ impl<'a> Pool<'a> {
     }
 
     /// Like [`new`](Self::new), as if no fragment were being written. It shows whether waiting can help.
-    pub(crate) fn idle(state: &'a State, candidates: &[Candidate]) -> Self {
+    pub(crate) fn idle(state: &'a ClusterState, candidates: &[Candidate]) -> Self {
         let mut pool = Self::new(state, candidates);
         for candidate in &mut pool.servers {
             candidate.copies.learners = 0;

@@ -11,7 +11,7 @@ use super::placement::Pool;
 use crate::{
     schedule::placement::Candidate,
     state::{
-        State,
+        ClusterState,
         apply::{
             batch,
             erasure::bases::{is_applicable, may_begin},
@@ -23,7 +23,7 @@ use crate::{
 
 /// Returns the commands that `server`'s reports call for. Stale and repeated reports yield none.
 pub(crate) fn commands(
-    state: &State,
+    state: &ClusterState,
     candidates: &[Candidate],
     server: ServerId,
     reports: &[CodingReport],

@@ -15,7 +15,7 @@ use super::{placement::Pool, reports::references};
 use crate::{
     schedule::placement::Candidate,
     state::{
-        State,
+        ClusterState,
         domains::check_scheme,
         erasure::pieces,
         rows::VolumeRow,
@@ -29,7 +29,7 @@ pub(crate) fn intact(base: &Base, is_up: impl Fn(ServerId) -> bool) -> usize {
 }
 
 /// Returns the number of built bases that lack a fragment, and how many of those cannot be read.
-pub(crate) fn count_degraded(state: &State, is_up: impl Fn(ServerId) -> bool) -> (u64, u64) {
+pub(crate) fn count_degraded(state: &ClusterState, is_up: impl Fn(ServerId) -> bool) -> (u64, u64) {
     let index = &state.index.erasure;
     let mut segments = index.unsettled.clone();
     for server in index.servers().filter(|&server| !is_up(server)) {
@@ -47,7 +47,7 @@ pub(crate) fn count_degraded(state: &State, is_up: impl Fn(ServerId) -> bool) ->
 }
 
 /// The most chunks that a base of `volume` would have now.
-pub(crate) fn largest_base(state: &State, sizes: Sizes<'_>, volume: &VolumeRow) -> u32 {
+pub(crate) fn largest_base(state: &ClusterState, sizes: Sizes<'_>, volume: &VolumeRow) -> u32 {
     let bytes = state.segments_of(volume.id, 0).map(|record| {
         sizes(record.segment).unwrap_or(u64::MAX).min(size::length(state, record.segment))
     });
@@ -56,7 +56,7 @@ pub(crate) fn largest_base(state: &State, sizes: Sizes<'_>, volume: &VolumeRow) 
 
 /// Why no base of `volume` can be placed, if it has a policy.
 pub(crate) fn blocked(
-    state: &State,
+    state: &ClusterState,
     sizes: Sizes<'_>,
     idle: &Pool<'_>,
     volume: &VolumeRow,
@@ -72,7 +72,7 @@ pub(crate) fn blocked(
 
 /// Sums up the segments of a volume. `usage` holds the latest report of each primary.
 pub(crate) fn of_volume(
-    state: &State,
+    state: &ClusterState,
     volume: &VolumeRow,
     usage: &BTreeMap<SegmentId, Usage>,
     is_up: impl Fn(ServerId) -> bool,
@@ -118,7 +118,10 @@ pub(crate) fn of_volume(
 }
 
 /// Warnings for draining servers whose fragments have nowhere to go.
-pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(String, String)> {
+pub(crate) fn blocked_drains(
+    state: &ClusterState,
+    candidates: &[Candidate],
+) -> Vec<(String, String)> {
     let pool = Pool::idle(state, candidates);
     let mut found = Vec::new();
     for (&id, _) in state.servers.iter().filter(|(_, row)| row.draining) {
@@ -146,7 +149,7 @@ pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(St
 
 /// Whether stopping `server` now would make a base unreadable that a running rebuild will soon make safe.
 pub(crate) fn awaits_rebuild(
-    state: &State,
+    state: &ClusterState,
     server: ServerId,
     is_up: impl Fn(ServerId) -> bool,
 ) -> bool {

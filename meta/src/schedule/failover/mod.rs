@@ -16,7 +16,7 @@ use tidewater_proto::{gate_lease::LEASE_MS, ids::RunId, rpc::AgentProgress, unit
 use crate::{
     health::detector::Millis,
     state::{
-        State,
+        ClusterState,
         apply::failover::is_fenced,
         failover::{Agent, Phase, Supervised, Transition},
         rows::Topology,
@@ -119,7 +119,12 @@ impl Supervisor {
     }
 
     /// Available standbys, best first: the switchover target, then by distance, and a failed holder last.
-    pub(crate) fn candidates(&self, state: &State, row: &Supervised, now: Millis) -> Vec<&Heard> {
+    pub(crate) fn candidates(
+        &self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+    ) -> Vec<&Heard> {
         let mut found: Vec<_> = self.agents().filter(|a| a.obstacle(row, now).is_none()).collect();
         found.sort_by_cached_key(|heard| {
             let Report { agent, progress, .. } = &heard.report;
@@ -148,7 +153,12 @@ impl Supervisor {
         self.alone_since.is_some_and(|since| now.saturating_sub(since) >= row.policy.dead_after_ms)
     }
 
-    pub(crate) fn decide(&mut self, state: &State, row: &Supervised, now: Millis) -> Decision {
+    pub(crate) fn decide(
+        &mut self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+    ) -> Decision {
         let current = (row.generation, row.phase);
         if self.entered.is_none_or(|(seen, _)| seen != current) {
             self.entered = Some((current, now));
@@ -219,7 +229,13 @@ impl Supervisor {
         }
     }
 
-    fn fail_over(&self, state: &State, row: &Supervised, now: Millis, reason: String) -> Decision {
+    fn fail_over(
+        &self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+        reason: String,
+    ) -> Decision {
         if row.paused {
             Decision::Wait(format!("{reason}, and failover is paused"))
         } else if row.failovers >= row.policy.max_failovers {
@@ -232,7 +248,7 @@ impl Supervisor {
 
     fn promote(
         &self,
-        state: &State,
+        state: &ClusterState,
         row: &Supervised,
         now: Millis,
         automatic: bool,
@@ -251,7 +267,7 @@ impl Supervisor {
 
 /// Sums the topological distance from `from` to the replicas of the program's volumes. A primary counts twice,
 /// because it serves every request.
-fn distance(state: &State, row: &Supervised, from: &Topology) -> u64 {
+fn distance(state: &ClusterState, row: &Supervised, from: &Topology) -> u64 {
     let labels = |t: &Topology| [&t.host, &t.rack, &t.zone, &t.region].map(String::clone);
     let own = labels(from);
     let steps = |to: &Topology| {

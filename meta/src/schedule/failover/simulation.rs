@@ -13,7 +13,7 @@ use super::{
     tests::{NAME, Program, VOLUMES, set_enabled, standby},
     *,
 };
-use crate::state::{apply::restore, failover::Policy, table::Single};
+use crate::state::{apply::restore, failover::FailoverPolicy, table::Single};
 
 const STEP_MS: u64 = 50;
 const FAULTS_MS: u64 = 120_000;
@@ -63,7 +63,7 @@ struct Simulation {
     in_flight: Vec<(u64, Message)>,
     /// The token that each volume's primary enforces.
     enforced: [u64; 2],
-    backup: Option<State>,
+    backup: Option<ClusterState>,
     newest_opened: u64,
     /// Whether successors outwait the lease. Without it, the checker must find a violation.
     waits: bool,
@@ -74,7 +74,10 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, waits: bool) -> Self {
         let mut this = Self {
-            program: Program::new(Policy { max_failovers: (seed % 7) as u32, ..Policy::default() }),
+            program: Program::new(FailoverPolicy {
+                max_failovers: (seed % 7) as u32,
+                ..FailoverPolicy::default()
+            }),
             random: StdRng::seed_from_u64(seed),
             agents: Vec::new(),
             in_flight: Vec::new(),

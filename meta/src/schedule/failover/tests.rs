@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     state::{
         command::{Active, Attach, Command, CreateSegment},
-        failover::{Definition, Op, Policy},
+        failover::{Definition, FailoverPolicy, Op},
         outcome::{Applied, Outcome, Rejected},
         rows::{AttachMode, AttachState, Holder, Liveness},
     },
@@ -14,7 +14,7 @@ use crate::{
 pub(super) const NAME: &str = "p";
 pub(super) const VOLUMES: [VolumeId; 2] = [VolumeId(1), VolumeId(2)];
 
-fn define(name: &str, volumes: &[&str], policy: Policy) -> Command {
+fn define(name: &str, volumes: &[&str], policy: FailoverPolicy) -> Command {
     let volumes = volumes.iter().map(|&name| name.to_owned()).collect();
     let definition = Definition { volumes, tcp_ports: Vec::new(), udp_ports: Vec::new(), policy };
     Command::Failover(Op::Define { name: name.to_owned(), definition })
@@ -49,7 +49,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub(super) fn new(policy: Policy) -> Self {
+    pub(super) fn new(policy: FailoverPolicy) -> Self {
         let mut world = World::new(3);
         for (name, id) in ["a", "b"].into_iter().zip(VOLUMES) {
             world.run(Command::CreateVolume(volume(name, 2))).expect("created");
@@ -141,7 +141,7 @@ fn attach(request: &str) -> Command {
 
 #[test]
 fn the_closest_standby_starts_once_all_volumes_are_fenced_and_the_planner_sees_it() {
-    let mut program = Program::new(Policy::default());
+    let mut program = Program::new(FailoverPolicy::default());
     let agents = [1, 2, 3].map(|host| standby(host, host));
     program.pass(250, &agents.each_ref());
     assert_eq!(program.holder(), "i3");
@@ -161,7 +161,7 @@ fn the_closest_standby_starts_once_all_volumes_are_fenced_and_the_planner_sees_i
 
 #[test]
 fn outages_of_meta_and_of_all_storage_cause_no_failover() {
-    let mut program = Program::new(Policy::default());
+    let mut program = Program::new(FailoverPolicy::default());
     let other = standby(1, 1);
     program.pass(250, &[&standby(3, 3)]);
     let holder = program.serve(&standby(3, 3));
@@ -183,7 +183,8 @@ fn outages_of_meta_and_of_all_storage_cause_no_failover() {
 
 #[test]
 fn repeated_failures_end_in_failed_unless_a_generation_was_stable() {
-    let mut program = Program::new(Policy { max_failovers: 2, ..Policy::default() });
+    let mut program =
+        Program::new(FailoverPolicy { max_failovers: 2, ..FailoverPolicy::default() });
     let agent = standby(3, 3);
     program.pass(250, &[&agent]);
     for (stable, failovers) in [(false, 1), (false, 2), (true, 1), (false, 2), (false, 2)] {
@@ -202,7 +203,7 @@ fn repeated_failures_end_in_failed_unless_a_generation_was_stable() {
 
 #[test]
 fn only_the_promoted_agent_writes_and_definitions_change_only_while_stopped() {
-    let mut program = Program::new(Policy::default());
+    let mut program = Program::new(FailoverPolicy::default());
     program.pass(250, &[&standby(3, 3)]);
     let holder = program.serve(&standby(3, 3));
     let session = program.row().sessions[1];
@@ -210,13 +211,13 @@ fn only_the_promoted_agent_writes_and_definitions_change_only_while_stopped() {
     assert_eq!(program.world.run(attach(&request)), Ok(Applied::Session(session)));
 
     let remove = Command::RemoveProgram { name: NAME.to_owned(), instance: None };
-    let shrink = define(NAME, &["b"], Policy::default());
+    let shrink = define(NAME, &["b"], FailoverPolicy::default());
     let refused = [
         attach("other"),
         remove.clone(),
         shrink.clone(),
-        define("q", &["a"], Policy::default()),
-        define("q", &[], Policy::default()),
+        define("q", &["a"], FailoverPolicy::default()),
+        define("q", &[], FailoverPolicy::default()),
         Command::DeleteVolume { name: "a".to_owned(), keep_ms: 0 },
         Command::RenameVolume { name: "a".to_owned(), to: "c".to_owned() },
     ];

@@ -18,7 +18,7 @@ use crate::{
         repair::write_room,
     },
     state::{
-        State,
+        ClusterState,
         rows::{ServerRow, VolumeRow},
         size,
     },
@@ -46,7 +46,7 @@ struct Piece {
 
 /// The uncordoned servers, with the data that the job is predicted to have added so far.
 struct Trial<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     servers: Vec<Candidate>,
     demand: Demand,
 }

@@ -18,12 +18,12 @@ use tidewater_proto::{
 use self::space::Growth;
 use crate::{
     health::detector::{Detector, Millis},
-    state::{State, named::named, outcome::Rejected, size::Sizes},
+    state::{ClusterState, named::named, outcome::Rejected, size::Sizes},
 };
 
 /// The leader's knowledge, from which jobs are derived.
 pub(crate) struct Sources<'a> {
-    pub(crate) state: &'a State,
+    pub(crate) state: &'a ClusterState,
     pub(crate) detector: &'a Detector,
     /// The latest report of each coded segment's primary.
     pub(crate) usage: &'a BTreeMap<SegmentId, Usage>,

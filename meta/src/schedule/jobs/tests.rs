@@ -8,7 +8,7 @@ use crate::{
     state::{
         command::{Command, UpdateServer},
         erasure::Op,
-        job::{self, Plan},
+        job::{self, JobSize},
     },
     testing::{MIB, World, record, register, segment, volume},
 };
@@ -179,7 +179,7 @@ fn job_is_stuck_sooner_with_an_obstacle_and_recovers_when_it_advances() {
 fn import_of_unknown_size_is_never_stuck() {
     for (total_bytes, status) in [(0, Status::Running), (MIB, Status::Stuck)] {
         let mut world = World::new(1);
-        let plan = Plan { total_bytes, ..Plan::default() };
+        let plan = JobSize { total_bytes, ..JobSize::default() };
         let begin = job::Op::BeginImport { volume: volume("tmp", 1), name: "v".into(), plan };
         world.run(Command::Job(begin)).unwrap();
         let mut listed = with_room(&world, &[100], jobs);

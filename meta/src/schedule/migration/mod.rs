@@ -19,7 +19,7 @@ use super::World;
 use crate::{
     health::detector::{Liveness, Millis},
     state::{
-        State,
+        ClusterState,
         apply::migration::ACTOR,
         command::Command,
         migration::{MigrationRow, Op, Phase, Reason},
@@ -38,7 +38,7 @@ const DELETION_GRACE: Millis = 10_000;
 const COMMANDS_MAX: usize = 256;
 
 /// Whether `server` stores a volume that the planner is moving to relieve or prevent an overload.
-pub(crate) fn is_urgent_on(state: &State, server: ServerId) -> bool {
+pub(crate) fn is_urgent_on(state: &ClusterState, server: ServerId) -> bool {
     state.migrations.running.iter().any(|(&volume, row)| {
         let key = |index| (server, SegmentId { volume, index });
         matches!(row.spec.reason, Reason::Predicted | Reason::Reactive | Reason::MakeRoom)

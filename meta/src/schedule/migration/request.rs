@@ -20,7 +20,7 @@ use crate::{
         placement::{Candidate, Needs, pick_one},
     },
     state::{
-        State,
+        ClusterState,
         apply::{migration::check_idle, segments::segments_of},
         migration::{Home, Move, Spec, Start, member_on, placement_of},
         outcome::Rejected,
@@ -71,7 +71,7 @@ fn unreserved_bytes(row: &ServerRow, detector: &Detector) -> u64 {
 
 /// Plans `request`. `stored_bytes` gives a segment's size if telemetry has reported it.
 pub(crate) fn plan(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     request: &Request,
@@ -140,7 +140,7 @@ struct Pool {
 
 impl Pool {
     fn new(
-        state: &State,
+        state: &ClusterState,
         detector: &Detector,
         now: Millis,
         destination: &Destination,

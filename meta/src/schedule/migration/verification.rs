@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use crate::state::{
-    State,
+    ClusterState,
     command::Command,
     migration::{Certificate, Op, Phase, Traffic},
 };
@@ -21,7 +21,7 @@ const ORDERS_MAX: usize = 32;
 const TEXT_MAX: usize = 256;
 
 /// The comparisons that `server` should be running as primary.
-pub(crate) fn orders(state: &State, server: ServerId) -> Vec<rpc::VerifyOrder> {
+pub(crate) fn orders(state: &ClusterState, server: ServerId) -> Vec<rpc::VerifyOrder> {
     let verifying = state.migrations.running.iter().filter(|(_, row)| {
         (Phase::Verifying..=Phase::Retiring).contains(&row.phase) && !row.paused
     });
@@ -32,7 +32,7 @@ pub(crate) fn orders(state: &State, server: ServerId) -> Vec<rpc::VerifyOrder> {
     segments.filter_map(|&(_, segment)| order(state, server, segment)).take(ORDERS_MAX).collect()
 }
 
-fn order(state: &State, server: ServerId, segment: SegmentId) -> Option<rpc::VerifyOrder> {
+fn order(state: &ClusterState, server: ServerId, segment: SegmentId) -> Option<rpc::VerifyOrder> {
     let intent = state.migrations.intent(segment)?;
     let record = state.segment(segment)?;
     let primary = record.primary_member();
@@ -50,7 +50,7 @@ fn order(state: &State, server: ServerId, segment: SegmentId) -> Option<rpc::Ver
 
 /// The command that commits `result`, or `None` if the result is stale or already committed.
 pub(crate) fn certify(
-    state: &State,
+    state: &ClusterState,
     server: ServerId,
     result: &rpc::VerifyResult,
 ) -> Option<Command> {

@@ -11,7 +11,7 @@ use tidewater_proto::{
 use super::{TOLERANCE_MS, missed_since};
 use crate::{
     health::detector::Millis,
-    state::{State, protection::PolicyRow, snapshot::SnapshotKey},
+    state::{ClusterState, protection::PolicyRow, snapshot::SnapshotKey},
 };
 
 /// A reader may keep an expired snapshot for one interval of the schedule, and for at least this long.
@@ -30,7 +30,7 @@ pub(crate) struct Lapses {
     pub(crate) missing_volumes: Vec<Problem>,
 }
 
-pub(crate) fn lapses(state: &State, wall_ms: u64) -> Lapses {
+pub(crate) fn lapses(state: &ClusterState, wall_ms: u64) -> Lapses {
     let mut lapses = Lapses::default();
     for policy in state.policies.protection.rows.values() {
         let timetable = Timetable::of(&policy.settings);
@@ -55,7 +55,7 @@ pub(crate) fn lapses(state: &State, wall_ms: u64) -> Lapses {
     lapses
 }
 
-fn missing_volumes(state: &State, policy: &PolicyRow) -> Option<Problem> {
+fn missing_volumes(state: &ClusterState, policy: &PolicyRow) -> Option<Problem> {
     let mut missing =
         policy.settings.volumes.iter().filter(|name| state.volume_named(name).is_none());
     let first = missing.next()?;
@@ -67,7 +67,7 @@ fn missing_volumes(state: &State, policy: &PolicyRow) -> Option<Problem> {
 }
 
 fn gap(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     timetable: &Timetable,
     volume: VolumeId,
@@ -89,7 +89,7 @@ fn gap(
 }
 
 fn late_backup(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     timetable: &Timetable,
     volume: VolumeId,
@@ -112,10 +112,10 @@ fn late_backup(
 pub(crate) struct Readers(BTreeMap<SnapshotKey, Millis>);
 
 impl Readers {
-    /// Returns the snapshots of [`super::Plan::read`] that have been kept for too long.
+    /// Returns the snapshots of [`super::ProtectionPlan::read`] that have been kept for too long.
     pub(crate) fn overdue(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         read: &[(SnapshotKey, u64)],
         now: Millis,
     ) -> Vec<Problem> {

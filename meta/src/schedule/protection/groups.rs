@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::VolumeId;
 
-use crate::state::{State, protection::PolicyRow};
+use crate::state::{ClusterState, protection::PolicyRow};
 
 /// Returns non-empty groups, each in ascending order. Prefixes and programs that share a volume form one group.
 pub(crate) fn of(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     covered: &BTreeSet<VolumeId>,
 ) -> Vec<Vec<VolumeId>> {

@@ -17,7 +17,7 @@ use tidewater_proto::{
 
 use self::retention::{Cuts, Expired};
 use crate::state::{
-    State,
+    ClusterState,
     command::Command,
     job::Task,
     protection::{self, Mark, PolicyRow},
@@ -44,21 +44,25 @@ pub(crate) struct Run {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct ProtectionPlan {
     pub(crate) runs: Vec<Run>,
     /// The expired snapshots that only readers keep, each with the interval of its schedule.
     pub(crate) read: Vec<(SnapshotKey, u64)>,
 }
 
 /// Evaluates all schedules at Unix time `wall_ms`.
-pub(crate) fn plan(state: &State, wall_ms: u64) -> Plan {
+pub(crate) fn plan(state: &ClusterState, wall_ms: u64) -> ProtectionPlan {
     let schedules = &state.snapshots.schedules;
     let policies = &state.policies.protection.rows;
     if schedules.len() + policies.len() == 0 {
-        return Plan::default();
+        return ProtectionPlan::default();
     }
-    let mut planner =
-        Planner { state, wall_ms, needed: state.needed_snapshots(), plan: Plan::default() };
+    let mut planner = Planner {
+        state,
+        wall_ms,
+        needed: state.needed_snapshots(),
+        plan: ProtectionPlan::default(),
+    };
     for (&volume, &schedule) in schedules.iter() {
         planner.add_schedule(volume, schedule);
     }
@@ -74,7 +78,7 @@ pub(crate) fn plan(state: &State, wall_ms: u64) -> Plan {
 
 /// The first scheduled time whose slot has ended without a snapshot of `volume`.
 fn missed_since(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     timetable: &Timetable,
     volume: VolumeId,
@@ -90,10 +94,10 @@ fn missed_since(
 }
 
 struct Planner<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     wall_ms: u64,
     needed: BTreeSet<SnapshotKey>,
-    plan: Plan,
+    plan: ProtectionPlan,
 }
 
 impl Planner<'_> {

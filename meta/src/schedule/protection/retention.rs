@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{ids::VolumeId, protection::Zone, rpc::KeepRules};
 
 use crate::state::{
-    State,
+    ClusterState,
     snapshot::{SnapshotKey, SnapshotRow},
 };
 
@@ -32,24 +32,28 @@ struct Cut {
 
 /// The snapshots of one policy or schedule, by cut.
 pub(crate) struct Cuts<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     policy: u64,
     by_id: BTreeMap<u64, Cut>,
 }
 
 impl<'a> Cuts<'a> {
-    pub(super) fn of_schedule(state: &'a State, volume: VolumeId) -> Self {
+    pub(super) fn of_schedule(state: &'a ClusterState, volume: VolumeId) -> Self {
         Self::collect(state, 0, [volume].into_iter())
     }
 
     /// Includes the volumes that have left the policy.
-    pub(crate) fn of_policy(state: &'a State, policy: u64) -> Self {
+    pub(crate) fn of_policy(state: &'a ClusterState, policy: u64) -> Self {
         let records = state.policies.protection.records.iter();
         let own = records.filter(|(_, records)| records.contains_key(&policy));
         Self::collect(state, policy, own.map(|(&volume, _)| volume))
     }
 
-    fn collect(state: &'a State, policy: u64, volumes: impl Iterator<Item = VolumeId>) -> Self {
+    fn collect(
+        state: &'a ClusterState,
+        policy: u64,
+        volumes: impl Iterator<Item = VolumeId>,
+    ) -> Self {
         let mut by_id = BTreeMap::<u64, Cut>::new();
         for (key, row) in volumes.flat_map(|volume| state.scheduled_snapshots(policy, volume)) {
             let cut = by_id.entry(key.id).or_default();

@@ -187,7 +187,7 @@ fn program_and_group_that_overlap_share_their_cuts() {
         volumes: vec!["data".into(), "wal".into()],
         tcp_ports: Vec::new(),
         udp_ports: Vec::new(),
-        policy: failover::Policy::default(),
+        policy: failover::FailoverPolicy::default(),
     };
     site.run(Command::Failover(failover::Op::Define { name: "pg".into(), definition })).unwrap();
     site.set("p", PolicySettings { groups: vec!["wal".into()], ..hourly("web", 2) });

@@ -14,7 +14,7 @@ use crate::{
         space::{CLUSTER_HORIZON, SERVER_HORIZON, Scope, Usage},
     },
     schedule::migration::request::Request,
-    state::{State, rows::ServerRow},
+    state::{ClusterState, rows::ServerRow},
 };
 
 /// The actor in the events of these migrations.
@@ -37,7 +37,7 @@ pub(super) fn plan(round: &mut Round<'_>) -> Option<Request> {
 
 /// A server name and a message for each filling server whose replicas cannot move.
 pub(crate) fn blocked(
-    state: &State,
+    state: &ClusterState,
     detector: &Detector,
     now: Millis,
     stored_bytes: Sizes<'_>,

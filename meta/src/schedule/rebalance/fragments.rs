@@ -16,12 +16,12 @@ use crate::{
         erasure::placement::Pool,
         placement::{Candidate, NEARLY_FULL},
     },
-    state::{State, command::Command, domains::shared_domains, erasure::Change},
+    state::{ClusterState, command::Command, domains::shared_domains, erasure::Change},
 };
 
 /// The servers as the moves chosen so far will leave them.
 struct Mover<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     domains: Domains,
     servers: Vec<Candidate>,
     receivers: Pool<'a>,
@@ -73,7 +73,7 @@ impl Mover<'_> {
 }
 
 /// Commands that each replace one fragment of an intact base. At most [`BATCH`] replacements run at a time.
-pub(crate) fn plan(state: &State, candidates: &[Candidate]) -> Vec<Command> {
+pub(crate) fn plan(state: &ClusterState, candidates: &[Candidate]) -> Vec<Command> {
     let index = &state.index.erasure;
     let domains = Domains::of(state);
     if domains.is_single() && !candidates.iter().any(Candidate::is_nearly_full) {

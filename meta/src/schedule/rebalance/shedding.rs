@@ -15,7 +15,7 @@ use crate::{
         migration::request::Request,
         placement::{Candidate, NEARLY_FULL},
     },
-    state::{State, domains::shared_domains, size},
+    state::{ClusterState, domains::shared_domains, size},
 };
 
 /// The actor in the events of migrations off a nearly full server.
@@ -44,7 +44,12 @@ fn fill(server: &Candidate) -> f64 {
 }
 
 /// The servers that may give up replicas, the fullest first. Repair empties those that are slow or draining.
-fn sources(state: &State, detector: &Detector, now: Millis, limits: Limits) -> Vec<Candidate> {
+fn sources(
+    state: &ClusterState,
+    detector: &Detector,
+    now: Millis,
+    limits: Limits,
+) -> Vec<Candidate> {
     let is_up = |id| detector.beat(id).is_some() && detector.judge(id, now) == Liveness::Alive;
     let mut sources = fleet::select(state, detector, |row| !row.gives_away() && is_up(row.id));
     sources.retain(|server| fill(server) >= limits.start && !is_relieved(state, server.server));
@@ -53,7 +58,7 @@ fn sources(state: &State, detector: &Detector, now: Millis, limits: Limits) -> V
 }
 
 /// Whether a running rebalancing migration takes a replica off `server`.
-fn is_relieved(state: &State, server: ServerId) -> bool {
+fn is_relieved(state: &ClusterState, server: ServerId) -> bool {
     let running = state.migrations.running.iter().filter(|(_, row)| {
         row.spec.reason == super::Reason::Rebalance && !row.paused && row.sources.contains(&server)
     });
@@ -62,7 +67,7 @@ fn is_relieved(state: &State, server: ServerId) -> bool {
 }
 
 /// The nearly full servers that no migration is relieving.
-pub(crate) fn nearly_full(state: &State, detector: &Detector, now: Millis) -> Vec<ServerId> {
+pub(crate) fn nearly_full(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<ServerId> {
     sources(state, detector, now, SHEDDING).iter().map(|source| source.server).collect()
 }
 

@@ -12,7 +12,7 @@ use super::shares_host;
 use crate::{
     schedule::placement::Needs,
     state::{
-        State,
+        ClusterState,
         domains::{path, shared_domains},
         migration::Home,
         rows::{ServerRow, Topology},
@@ -26,7 +26,7 @@ const LEVELS: [&str; 3] = ["region", "zone", "rack"];
 pub(super) struct Domains([usize; 3]);
 
 impl Domains {
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn of(state: &ClusterState) -> Self {
         Self([1, 2, 3].map(|n| {
             let mut seen: Vec<[&str; 3]> = Vec::new();
             for row in state.servers.values().filter(|row| !row.draining) {
@@ -55,7 +55,11 @@ impl Domains {
 }
 
 /// The locations of a set's servers other than `own`.
-pub(super) fn others<'a>(state: &'a State, set: &[ServerId], own: ServerId) -> Vec<&'a Topology> {
+pub(super) fn others<'a>(
+    state: &'a ClusterState,
+    set: &[ServerId],
+    own: ServerId,
+) -> Vec<&'a Topology> {
     let rows = set.iter().filter(|&&id| id != own).filter_map(|id| state.servers.get(id));
     rows.map(|row| &row.topology).collect()
 }
@@ -73,7 +77,7 @@ fn describe((path, level): Domain<'_>) -> String {
 }
 
 struct Survey<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     domains: Domains,
     own_host: bool,
 }
@@ -144,7 +148,7 @@ pub(super) fn servers_of(base: &Base) -> Vec<ServerId> {
 }
 
 /// A volume name and a message for each domain whose loss the volume would survive if it were spread better.
-pub(crate) fn findings(state: &State) -> Vec<(String, String)> {
+pub(crate) fn findings(state: &ClusterState) -> Vec<(String, String)> {
     let survey = Survey { state, domains: Domains::of(state), own_host: Needs::of(state).own_host };
     let mut found = Vec::new();
     for (name, &id) in state.index.names.iter().filter(|_| !survey.domains.is_single()) {

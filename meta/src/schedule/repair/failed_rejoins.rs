@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::rejoin_backoff::STAYED_AFTER;
-use crate::{health::detector::Millis, schedule::World, state::State};
+use crate::{health::detector::Millis, schedule::World, state::ClusterState};
 
 /// For each such server, the last segment that it failed to rejoin, and when.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ impl FailedRejoins {
         });
     }
 
-    pub(crate) fn findings(&self, state: &State) -> Vec<(String, String)> {
+    pub(crate) fn findings(&self, state: &ClusterState) -> Vec<(String, String)> {
         let found = self.0.iter().filter_map(|(&server, &(segment, _))| {
             let record = state.segment(segment)?;
             record.former.iter().chain(&record.learners).find(|replica| replica.server == server)?;

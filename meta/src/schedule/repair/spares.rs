@@ -18,7 +18,7 @@ use crate::{
         placement::{Candidate, Needs, pick_one},
     },
     state::{
-        State,
+        ClusterState,
         command::{Command, LearnerSource},
         index::ReplicaCount,
         rows::Topology,
@@ -274,7 +274,7 @@ impl<'a> FreeServers<'a> {
     }
 
     /// Picks the best candidate and marks its location as taken.
-    fn take(&mut self, rows: &'a State) -> Option<ServerId> {
+    fn take(&mut self, rows: &'a ClusterState) -> Option<ServerId> {
         let server = self.pick()?;
         self.free.retain(|candidate| candidate.server != server);
         self.taken.extend(rows.servers.get(&server).map(|row| &row.topology));

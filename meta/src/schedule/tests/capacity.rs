@@ -29,7 +29,7 @@ pub(super) struct Cluster {
 impl Cluster {
     /// One server for each capacity in MiB.
     pub(super) fn new(capacities: &[u64]) -> Self {
-        let mut log = Log { state: State::default(), revision: 0 };
+        let mut log = Log { state: ClusterState::default(), revision: 0 };
         log.run(Command::init("test".to_owned(), SEGMENT_MIB * MIB)).unwrap();
         let mut detector = Detector::new(1_000, 0);
         for (id, mib) in (1..).zip(capacities) {

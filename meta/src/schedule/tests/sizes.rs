@@ -65,7 +65,7 @@ fn repair_counts_a_promoted_replica_until_its_server_has_reported() {
         let mut log = Log::new(6);
         let mut planner = Planner::default();
         // Server 5 keeps reporting room for one replica.
-        let mut plan = |state: &State, now| {
+        let mut plan = |state: &ClusterState, now| {
             let free_bytes = 168 * GIB;
             let copies = state.index.load(ServerId(5));
             let spare = [Candidate { free_bytes, copies, ..spares(&servers)[3].clone() }];

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Labels the servers in order. Each place is `region/zone/rack`.
-fn label(state: &mut State, places: &[&str]) {
+fn label(state: &mut ClusterState, places: &[&str]) {
     for (id, place) in (1..).zip(places) {
         let topology = &mut state.servers.get_mut(&ServerId(id)).unwrap().topology;
         let labels = [&mut topology.region, &mut topology.zone, &mut topology.rack];
@@ -29,7 +29,7 @@ fn cluster(places: &[&str]) -> Cluster {
     cluster
 }
 
-fn messages(state: &State) -> String {
+fn messages(state: &ClusterState) -> String {
     spread::findings(state).into_iter().map(|(_, message)| message).collect()
 }
 

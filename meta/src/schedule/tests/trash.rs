@@ -26,7 +26,7 @@ fn delete(log: &mut Log, now_ms: u64, keep_ms: u64) {
 }
 
 /// The commands planned `now` milliseconds after the leader started.
-fn trash_at(planner: &mut Planner, state: &State, now: Millis) -> Vec<Command> {
+fn trash_at(planner: &mut Planner, state: &ClusterState, now: Millis) -> Vec<Command> {
     let servers = &BTreeMap::new();
     let spares = &[][..];
     planner.plan(&world(state, servers, spares, now))

@@ -8,7 +8,7 @@ use tidewater_proto::{
 
 use super::scope::{Denial, Scope, check_grants, forbidden};
 use crate::state::{
-    State,
+    ClusterState,
     rows::{AttachMode, AttachmentRow},
 };
 
@@ -76,7 +76,7 @@ pub(super) fn check_attach(
 
 /// Attributes a nameless attachment to the calling program if its grant is read-only. The program could not end it
 /// otherwise, because a nameless reader may be anybody's.
-pub(in crate::service) fn name_reader(state: &State, request: &mut rpc::AttachRequest) {
+pub(in crate::service) fn name_reader(state: &ClusterState, request: &mut rpc::AttachRequest) {
     let Some(identity) = super::program().filter(|_| request.program.is_empty()) else { return };
     let (name, _) = Scope { identity: &identity, state }.target(request);
     if !identity.may_use(name) {

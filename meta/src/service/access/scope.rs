@@ -11,7 +11,7 @@ use super::read_only::{self, FULL_GRANT};
 use crate::{
     consensus::Failure,
     schedule::jobs::JobId,
-    state::{State, outcome::Rejected, snapshot::SnapshotKey, standby::Role},
+    state::{ClusterState, outcome::Rejected, snapshot::SnapshotKey, standby::Role},
 };
 
 /// Why a program's request is not passed to its handler.
@@ -26,7 +26,7 @@ pub(super) enum Denial {
 /// A program and the state that its request is checked against.
 pub(super) struct Scope<'a> {
     pub(super) identity: &'a Identity,
-    pub(super) state: &'a State,
+    pub(super) state: &'a ClusterState,
 }
 
 /// Decodes a request body that consists of one uncompressed gRPC message.
@@ -42,7 +42,7 @@ pub(super) fn decode<R: prost::Message + Default>(body: &[u8]) -> Result<R, Deni
 
 /// Applies [`grants::check_right`] to the replicated state.
 pub(in crate::service) fn check_grants(
-    state: &State,
+    state: &ClusterState,
     identity: &Identity,
     volume: VolumeId,
     right: Right,

@@ -14,7 +14,7 @@ use crate::{
     health::{detector::Millis, holders::Holders, succession::Fate},
     service::keys,
     state::{
-        State,
+        ClusterState,
         apply::attachments::conflict,
         command::{Attach, Command, Terms},
         outcome::Rejected,
@@ -25,7 +25,7 @@ use crate::{
 
 /// The leader's knowledge at one instant, after a quorum has confirmed `term`.
 pub(super) struct Facts<'a> {
-    pub(super) state: &'a State,
+    pub(super) state: &'a ClusterState,
     pub(super) holders: &'a Holders,
     pub(super) term: u64,
     pub(super) now: Millis,
@@ -102,7 +102,7 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
 
 /// Waives the wait if every earlier writer has detached itself, is one of the `ended` processes, or is already fenced on
 /// all segments.
-fn gateway_fencing(state: &State, attach: &Attach, ended: &[String]) -> Fencing {
+fn gateway_fencing(state: &ClusterState, attach: &Attach, ended: &[String]) -> Fencing {
     let volume = keys::labelled(state, &attach.volume).and_then(|id| state.volumes.get(&id));
     let Some(volume) = volume else { return Fencing::Required };
     // Silence is not enough: a paused holder could wake, and read stale data under its lease.
@@ -141,7 +141,7 @@ fn restrict_to_level(mut attach: Attach, level: u32) -> Attach {
     attach
 }
 
-fn command(state: &State, intent: &Intent, attach: Attach) -> Result<Command, Rejected> {
+fn command(state: &ClusterState, intent: &Intent, attach: Attach) -> Result<Command, Rejected> {
     let snapshot_aware = |attach, snapshot: &str, roll_back_to: &str| {
         Command::Snapshot(Op::Attach {
             attach: Box::new(attach),

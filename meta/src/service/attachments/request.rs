@@ -8,7 +8,7 @@ use crate::{
     health::{detector::Millis, succession::Claim},
     service::{keys, wire},
     state::{
-        State,
+        ClusterState,
         command::{Attach, Terms},
         outcome::Rejected,
         rows::{Holder, Liveness, Process},
@@ -51,7 +51,7 @@ pub(super) enum Access {
 
 impl Access {
     /// Fails if the client's key does not match the volume.
-    pub(super) fn check(&self, state: &State, volume: VolumeId) -> Result<(), Rejected> {
+    pub(super) fn check(&self, state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
         match self {
             Self::Ciphertext => Ok(()),
             Self::Plaintext { master_id } => keys::admit(state, volume, master_id),

@@ -9,7 +9,7 @@ use crate::{
     consensus::{Consensus, Reply},
     narrative::{self, VolumeNames},
     service::{health::blocking, wire},
-    state::State,
+    state::ClusterState,
 };
 
 const COLUMNS: &[&str] = &["time", "kind", "subject", "actor"];
@@ -34,7 +34,7 @@ pub(super) async fn search_events(
 }
 
 /// Replaces a segment's id with the name that health findings give it.
-fn readable<'a>(state: &State, subject: &'a str) -> Cow<'a, str> {
+fn readable<'a>(state: &ClusterState, subject: &'a str) -> Cow<'a, str> {
     let named = || {
         let (volume, index) = subject.strip_prefix('v')?.split_once('.')?;
         let volume = VolumeId(volume.parse().ok()?);
@@ -51,7 +51,7 @@ fn is_about(subject: &str, object: &str) -> bool {
     object.is_empty() || part.is_some_and(|part| part.is_empty() || part.starts_with(['#', '@']))
 }
 
-fn events_about(state: &State, object: &str) -> Vec<rpc::Event> {
+fn events_about(state: &ClusterState, object: &str) -> Vec<rpc::Event> {
     let names = VolumeNames::new(state);
     let rows = state.events.values().filter(|row| is_about(&readable(state, &row.subject), object));
     rows.map(|row| wire::event(row, &names)).collect()

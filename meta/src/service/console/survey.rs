@@ -14,7 +14,7 @@ use crate::{
     diagnosis::Findings,
     health::detector::{Liveness, Millis},
     leader::health::VOLUME_BATCH,
-    state::State,
+    state::ClusterState,
     sync::lock,
     telemetry::Frame,
 };
@@ -72,7 +72,7 @@ pub(crate) struct Stored {
 impl Stored {
     pub(crate) fn of(
         console: &Console,
-        state: &State,
+        state: &ClusterState,
         id: VolumeId,
         down: &BTreeSet<ServerId>,
     ) -> Self {

@@ -24,7 +24,7 @@ use crate::{
         telemetry::volume_row,
         wire,
     },
-    state::{State, outcome::Rejected, rows::VolumeRow},
+    state::{ClusterState, outcome::Rejected, rows::VolumeRow},
     telemetry::Frame,
 };
 
@@ -44,7 +44,7 @@ const COLUMNS: &[&str] = &[
 /// The surveys that describe a volume.
 struct Sources<'a> {
     console: &'a Console,
-    state: &'a State,
+    state: &'a ClusterState,
     findings: &'a Findings,
     frame: Option<&'a Frame>,
     stored: &'a BTreeMap<VolumeId, Stored>,
@@ -163,7 +163,7 @@ fn detail(console: &Console, name: &str) -> Result<rpc::VolumeDetail, Rejected> 
     })
 }
 
-fn shares(state: &State, id: VolumeId, down: &BTreeSet<ServerId>) -> Vec<rpc::ServerShare> {
+fn shares(state: &ClusterState, id: VolumeId, down: &BTreeSet<ServerId>) -> Vec<rpc::ServerShare> {
     let mut shares = BTreeMap::<ServerId, rpc::ServerShare>::new();
     for record in state.segments_of(id, 0) {
         shares.entry(record.primary_member().server).or_default().primaries += 1;

@@ -16,7 +16,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use self::ownership::{Call, Exit, Input, Ownership, Release, State};
+use self::ownership::{Call, Exit, Input, Ownership, OwnershipState, Release};
 use crate::{
     service::wire,
     state::{
@@ -142,7 +142,8 @@ impl Run {
                 };
                 let command = self.step_client(&mut client);
                 self.seen.insert(format!("{:?}", client.ownership.state));
-                self.clients.extend((client.ownership.state != State::Ended).then_some(client));
+                self.clients
+                    .extend((client.ownership.state != OwnershipState::Ended).then_some(client));
                 command
             }
         };
@@ -166,11 +167,11 @@ impl Run {
     fn step_client(&mut self, client: &mut Client) -> Option<Command> {
         let Client { session, ownership, answers, awaits_claim } = client;
         let session = *session;
-        let is_claiming = ownership.state == State::Claiming;
+        let is_claiming = ownership.state == OwnershipState::Claiming;
         let awaited = self.writes.iter().position(|w| w.session == session && w.is_awaited);
         match (self.random.random_range(0..100), awaited) {
-            (0..12, _) if ownership.state != State::Draining => {
-                *awaits_claim |= ownership.step(Input::Write) == State::Claiming;
+            (0..12, _) if ownership.state != OwnershipState::Draining => {
+                *awaits_claim |= ownership.step(Input::Write) == OwnershipState::Claiming;
                 if !ownership.needs_claim() {
                     assert!(!*awaits_claim, "seed {}: a write precedes the snapshot", self.seed);
                     self.writes.push(Write { session, token: ownership.token, is_awaited: true });
@@ -192,7 +193,9 @@ impl Run {
                 *awaits_claim &= call != Call::Claim || !own.as_ref().is_some_and(|own| own.ready);
                 ownership.step(own.as_ref().map_or(Input::Fenced, |own| Input::Answer(call, own)));
             }
-            (84..98, None) if ownership.state == State::Draining => self.end(client, Exit::Flushed),
+            (84..98, None) if ownership.state == OwnershipState::Draining => {
+                self.end(client, Exit::Flushed)
+            }
             (84..98, _) => _ = ownership.step(Input::OfferDrain),
             (98, None) => self.end(client, Exit::Flushed),
             (98, Some(_)) => self.end(client, Exit::Unflushed),

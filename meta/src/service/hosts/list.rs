@@ -17,11 +17,11 @@ use crate::{
         jobs::await_heartbeats,
     },
     service::cluster,
-    state::{State, hosts::Purpose, outcome::Rejected},
+    state::{ClusterState, hosts::Purpose, outcome::Rejected},
 };
 
 /// Nothing is recorded below feature level 5, or for a node that has been down since it joined.
-fn host_of<'a>(state: &'a State, node: &rpc::MetaNode) -> Option<&'a str> {
+fn host_of<'a>(state: &'a ClusterState, node: &rpc::MetaNode) -> Option<&'a str> {
     state.meta_host(node.id).or_else(|| state.host_at(&node.address))
 }
 

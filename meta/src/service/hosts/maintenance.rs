@@ -20,7 +20,7 @@ use crate::{
     leader::{health::Reviewer, jobs::Jobs},
     service::{health::blocking, outages},
     state::{
-        State,
+        ClusterState,
         command::{ChangeSet, Command},
         hosts::{Op, Purpose},
     },
@@ -135,7 +135,7 @@ pub(super) async fn end_host_maintenance(
 }
 
 /// The number of sets that wait for a replica on one of a host's `servers`.
-fn missing_replicas(state: &State, servers: &BTreeSet<ServerId>) -> usize {
+fn missing_replicas(state: &ClusterState, servers: &BTreeSet<ServerId>) -> usize {
     let takes_replicas =
         servers.iter().filter_map(|id| state.servers.get(id)).any(|row| !row.cordoned);
     let is_local = |replica: &Member| servers.contains(&replica.server);

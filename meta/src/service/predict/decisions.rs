@@ -15,7 +15,7 @@ use crate::{
     reports::Fleet,
     service::wire::{actor, ids},
     state::{
-        State,
+        ClusterState,
         apply::predict::{find, wrong_status},
         command::Command,
         migration::MigrationRow,
@@ -95,7 +95,7 @@ fn measured(load: Measured) -> rpc::MeasuredLoad {
     }
 }
 
-fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
+fn decision(state: &ClusterState, row: &DecisionRow) -> rpc::Decision {
     let advice = &row.recommendation;
     let evidence = Evidence::of(row);
     let outcome = row.outcome.as_ref().and_then(|json| serde_json::from_str::<Outcome>(json).ok());

@@ -17,7 +17,7 @@ use crate::{
         outlook::series_peak,
     },
     service::wire::find_volume,
-    state::{State, predict::Standing},
+    state::{ClusterState, predict::Standing},
 };
 
 const HISTORY_DEFAULT_STEPS: usize = 144;
@@ -44,7 +44,7 @@ fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScor
 const STAYS: &str = "does not follow its program; `predict follow` changes that";
 
 /// Adds the name and the standing. Returns `None` for a deleted volume.
-fn complete(state: &State, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
+fn complete(state: &ClusterState, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
     let row = state.volumes.get(&VolumeId(score.volume_id)).filter(|row| row.trashed.is_none())?;
     let Standing { strikes, stays, .. } = state.standing(row.id);
     let hold = match (stays, score.hold) {

@@ -23,7 +23,7 @@ use crate::{
     schedule::migration::request::{Destination, Request},
     service::wire::{actor, find_volume},
     state::{
-        State,
+        ClusterState,
         apply::migration::check_idle,
         command::Command,
         migration::{MigrationRow, Op, Reason, Spec},
@@ -111,7 +111,7 @@ pub(super) async fn follow_now(
     let _admission = jobs.admit().await?;
     let readers = Arc::clone(&fleet.detector().readers);
     let reader = reader_of(&readers, volume).map_err(refusal)?;
-    let reply = |state: &State, migration: Option<&MigrationRow>| rpc::FollowNowReply {
+    let reply = |state: &ClusterState, migration: Option<&MigrationRow>| rpc::FollowNowReply {
         host: reader.location.host.clone(),
         migration: migration.map(|row| row.id),
         segments: migration.map_or(0, |row| row.segments),

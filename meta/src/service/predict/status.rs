@@ -7,7 +7,7 @@ use crate::{
     consensus::{Consensus, Failure, Reply},
     predictor::{Predictor, capacity::Basis, decide::migration_speed, monitor::Monitor},
     state::{
-        State,
+        ClusterState,
         outcome::Rejected,
         predict::{DAY_MS, DAYS_MAX, Mode},
     },
@@ -80,7 +80,7 @@ fn servers(monitor: &Monitor) -> Vec<rpc::ServerOutlook> {
     servers.collect()
 }
 
-fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
+fn waiting_for(state: &ClusterState, status: &rpc::PredictStatus) -> Vec<String> {
     let servers = |test: fn(&rpc::ServerOutlook) -> bool| {
         status.servers.iter().filter(|server| test(server)).count()
     };

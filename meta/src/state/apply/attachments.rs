@@ -22,7 +22,7 @@ use tidewater_proto::{
 
 use super::{Step, events::Note, handover, standby::guards, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     command::{Attach, Terms},
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{AttachMode, AttachState, AttachmentRow, EventKind, Liveness, Process},
@@ -43,12 +43,12 @@ pub(super) fn held_by(held: &AttachmentRow) -> Rejected {
     }
 }
 
-pub(super) fn find(state: &State, session: SessionId) -> Result<&AttachmentRow, Rejected> {
+pub(super) fn find(state: &ClusterState, session: SessionId) -> Result<&AttachmentRow, Rejected> {
     state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })
 }
 
 /// The volume whose live contents `session` has attached.
-pub(super) fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
+pub(super) fn volume_of(state: &ClusterState, session: SessionId) -> Result<VolumeId, Rejected> {
     let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
     row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
 }
@@ -132,7 +132,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
 }
 
 /// The attachment whose request id has the same key as `request`, which has the form `KEY/NUMBER`.
-pub(crate) fn with_key<'a>(state: &'a State, request: &str) -> Option<&'a AttachmentRow> {
+pub(crate) fn with_key<'a>(state: &'a ClusterState, request: &str) -> Option<&'a AttachmentRow> {
     let key = &request[..=request.rfind('/')?];
     let (found, session) = state.index.requests.range(key.to_owned()..).next()?;
     state.attachments.get(session).filter(|_| found.starts_with(key))
@@ -267,7 +267,7 @@ pub(super) fn insert(
 }
 
 /// Names a session in an event. Events are part of the state hash, so the old form stays below feature level 3.
-fn label(state: &State, session: SessionId) -> String {
+fn label(state: &ClusterState, session: SessionId) -> String {
     if state.check_level(RELEASE_0_2).is_ok() {
         format!("session {}", session.0)
     } else {
@@ -281,7 +281,7 @@ fn note<'a>(row: &'a AttachmentRow, volume: &str, reason: &'a str, detail: Strin
 }
 
 /// Whether every placed segment's primary has acknowledged `token` in the current epoch.
-pub(crate) fn is_fenced(state: &State, volume: VolumeId, token: Token) -> bool {
+pub(crate) fn is_fenced(state: &ClusterState, volume: VolumeId, token: Token) -> bool {
     let first = tidewater_proto::ids::SegmentId { volume, index: 0 };
     let last = tidewater_proto::ids::SegmentId { volume, index: u32::MAX };
     // A settled segment is active with the volume's token.

@@ -12,7 +12,7 @@ use crate::{
     health::{detector::Liveness, slowness::Limits},
     schedule::{Planner, Timeouts, World as Seen},
     state::{
-        State,
+        ClusterState,
         command::{
             Active, AddLearner, ChangeSet, Command, CreateSegment, LearnerSource, ReportCopies,
         },
@@ -24,7 +24,7 @@ use crate::{
 /// A replica set's epoch, primary and replicas by role.
 type Set = (Epoch, ReplicaId, [Vec<ReplicaId>; 3]);
 
-fn sets(state: &State) -> BTreeMap<SegmentId, Set> {
+fn sets(state: &ClusterState) -> BTreeMap<SegmentId, Set> {
     let volumes = state.volumes.iter().flat_map(|(&id, _)| state.segments_of(id, 0));
     let set = |record: &tidewater_proto::record::SegmentRecord| {
         let roles = [&record.members, &record.learners, &record.former];

@@ -7,7 +7,7 @@ use tidewater_proto::{ids::VolumeId, rpc::StandbyProblemKind};
 
 use super::{Step, events::Note, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     backup::{
         BackupRow, Coverage, Expectation, Grantee, LastBackup, Op, RecordedProblem, Report,
         ScheduleRow, Stored,
@@ -77,7 +77,7 @@ fn record_in(step: &mut Step<'_>, id: VolumeId, location: &str, stored: Stored) 
 
 /// The schedule's row after `report`, or `None` if nothing remains to be recorded.
 pub(crate) fn reported(
-    state: &State,
+    state: &ClusterState,
     report: &Report,
     now_ms: u64,
 ) -> Result<Option<ScheduleRow>, Rejected> {
@@ -170,7 +170,7 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
 
 /// The volume and the policy's id of each backup that a policy has recorded at `location`.
 fn policy_records(
-    state: &State,
+    state: &ClusterState,
     location: &str,
     program: Option<&Grantee>,
 ) -> Vec<(VolumeId, u64)> {
@@ -187,7 +187,7 @@ fn policy_records(
 }
 
 /// Clears the intervals that a forgotten schedule has set, except on volumes that have another schedule or repository.
-fn clear_intervals(state: &mut State, coverage: &Coverage) {
+fn clear_intervals(state: &mut ClusterState, coverage: &Coverage) {
     let uncovered = state.index.names.iter().filter(|(name, _)| {
         coverage.includes(name) && state.schedules_of(name, coverage.follows).next().is_none()
     });

@@ -3,7 +3,7 @@
 
 use super::{Step, apply};
 use crate::state::{
-    State,
+    ClusterState,
     command::{Command, Proposal},
     erasure,
     outcome::{Applied, Outcome, Rejected},
@@ -23,7 +23,7 @@ fn is_batchable(command: &Command) -> bool {
 }
 
 /// Merges adjacent repair commands into batches, if the feature level allows. Keeps their order.
-pub(crate) fn pack(state: &State, commands: Vec<Command>) -> Vec<Command> {
+pub(crate) fn pack(state: &ClusterState, commands: Vec<Command>) -> Vec<Command> {
     if state.check_upgraded().is_err() {
         return commands;
     }

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
     use crate::{
         state::{
-            State,
+            ClusterState,
             command::Command,
             predict::{Mode, Status},
         },
@@ -111,12 +111,12 @@ mod tests {
     #[test]
     fn state_above_the_supported_level_does_not_load() {
         for level in BASE..=SUPPORTED + 1 {
-            let mut state = State::default();
+            let mut state = ClusterState::default();
             let step = &mut Step { state: &mut state, revision: Revision(1), now_ms: 0 };
             raise_level(step, level);
             assert_eq!(state.header.level_guard.contains(&Single), level >= SEGMENT_PLANNING);
             let rows = state.drain_changes().into_iter().map(|(key, row)| (key, row.unwrap()));
-            assert_eq!(State::load(rows).is_ok(), level <= SUPPORTED, "level {level}");
+            assert_eq!(ClusterState::load(rows).is_ok(), level <= SUPPORTED, "level {level}");
         }
     }
 }

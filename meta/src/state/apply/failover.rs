@@ -7,7 +7,7 @@ use tidewater_proto::ids::VolumeId;
 
 use super::{Step, attachments, events::Note, programs, standby::guards, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     command::Attach,
     failover::{Agent, Definition, Op, Phase, REQUEST_PREFIX, Supervised, Transition},
     outcome::{Applied, Outcome, Rejected},
@@ -43,7 +43,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     Ok(Applied::Done)
 }
 
-pub(crate) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Supervised, Rejected> {
+pub(crate) fn named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Supervised, Rejected> {
     state.failover.programs.get(&name.to_owned()).ok_or_else(|| {
         Rejected::not_found(format!(
             "no supervised program {name:?}; define it with `tidewater program apply`"
@@ -120,7 +120,7 @@ fn define(step: &mut Step<'_>, name: &str, new: &Definition) -> Result<Supervise
 }
 
 /// Refuses to take volumes from a writer that is not an agent, such as a mount made for maintenance.
-fn check_no_writers(state: &State, volumes: &[VolumeId]) -> Result<(), Rejected> {
+fn check_no_writers(state: &ClusterState, volumes: &[VolumeId]) -> Result<(), Rejected> {
     volumes.iter().try_for_each(|&id| guards::refuse(state, id, "used by a program"))?;
     if volumes.iter().any(|volume| state.snapshots.rollbacks.contains(volume)) {
         return Err(Rejected::conflict(
@@ -134,7 +134,12 @@ fn check_no_writers(state: &State, volumes: &[VolumeId]) -> Result<(), Rejected>
 }
 
 /// Requires that no earlier holder can renew its lease, because a later promotion may not fence these volumes.
-fn check_stopped(state: &State, name: &str, row: &Supervised, what: &str) -> Result<(), Rejected> {
+fn check_stopped(
+    state: &ClusterState,
+    name: &str,
+    row: &Supervised,
+    what: &str,
+) -> Result<(), Rejected> {
     if row.enabled || row.holder.is_some() {
         return Err(Rejected::conflict(format!("stop program {name:?} before {what}")));
     }
@@ -174,7 +179,7 @@ fn set_enabled(step: &mut Step<'_>, name: &str, enabled: bool) -> Result<Supervi
 }
 
 /// Whether every primary of every volume has acknowledged the holder's token.
-pub(crate) fn is_fenced(state: &State, row: &Supervised) -> bool {
+pub(crate) fn is_fenced(state: &ClusterState, row: &Supervised) -> bool {
     let is_ready = |session| state.attachments.get(session).map(|a| a.state);
     row.sessions.iter().all(|session| is_ready(session) == Some(AttachState::Ready))
 }
@@ -297,7 +302,11 @@ fn promote(
 }
 
 /// Refuses new writers of a running program's volumes, and late attempts to adopt an ended attachment.
-pub(super) fn check_attach(state: &State, volume: VolumeId, args: &Attach) -> Result<(), Rejected> {
+pub(super) fn check_attach(
+    state: &ClusterState,
+    volume: VolumeId,
+    args: &Attach,
+) -> Result<(), Rejected> {
     let owner = state.failover.owner(volume);
     if args.request.starts_with(REQUEST_PREFIX) && state.check_upgraded().is_ok() {
         return Err(Rejected::RequestEnded);
@@ -312,7 +321,7 @@ pub(super) fn check_attach(state: &State, volume: VolumeId, args: &Attach) -> Re
 }
 
 /// Refuses to rename a running program's volume, because its agents find their volumes by name.
-pub(super) fn check_rename(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+pub(super) fn check_rename(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let owner = state.failover.owner(volume).filter(|(_, row)| row.enabled || row.holder.is_some());
     owner.map_or(Ok(()), |(name, _)| {
         Err(Rejected::conflict(format!(
@@ -322,7 +331,7 @@ pub(super) fn check_rename(state: &State, volume: VolumeId) -> Result<(), Reject
 }
 
 /// Refuses to delete a volume that a supervised program lists.
-pub(super) fn check_delete(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+pub(super) fn check_delete(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     state.failover.owner(volume).map_or(Ok(()), |(name, _)| {
         Err(Rejected::conflict(format!(
             "the volume belongs to program {name:?}; change or remove the program first"
@@ -340,7 +349,7 @@ pub(super) fn remove(step: &mut Step<'_>, name: &str) -> Result<(), Rejected> {
 }
 
 /// Forgets the holders in a backup. Any agent may have been promoted since, and may still have a lease.
-pub(super) fn restored(state: &mut State) {
+pub(super) fn restored(state: &mut ClusterState) {
     let names: Vec<_> = state.failover.programs.iter().map(|(name, _)| name.clone()).collect();
     for name in names {
         let Some(row) = state.failover.programs.get_mut(&name) else { continue };

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::{Step, erasure::check_no_fragments, events::Note, servers};
 use crate::state::{
-    State,
+    ClusterState,
     command::UpdateServer,
     hosts::{FormerRow, Op, Purpose, Withdrawal, is_stale_on},
     outcome::{Applied, Outcome, Rejected},
@@ -130,7 +130,7 @@ fn return_to_service(step: &mut Step<'_>, name: &str) -> Outcome {
     end(step, name, &row, change)
 }
 
-fn removal(state: &State, name: &str) -> Result<Withdrawal, Rejected> {
+fn removal(state: &ClusterState, name: &str) -> Result<Withdrawal, Rejected> {
     let row = state.withdrawal(name).filter(|row| row.purpose == Purpose::Removal);
     row.cloned().ok_or_else(|| Rejected::conflict(format!("host {name} is not being removed")))
 }

@@ -3,7 +3,7 @@
 
 use super::{Step, events::Note, volumes::is_name};
 use crate::state::{
-    State,
+    ClusterState,
     join::{
         Claimant, Digest, HOST_COUNTS, HostTerms, Invitation, LISTED_MS, Op, RESUME_MS, Stage,
         TOKENS_MAX, TTLS_MS, TokenRow, enrolment_id, unknown,
@@ -34,7 +34,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     }
 }
 
-fn last_meta_id(state: &State) -> u64 {
+fn last_meta_id(state: &ClusterState) -> u64 {
     state.security.join.last_meta_id.get(&Single).copied().unwrap_or_default()
 }
 
@@ -64,7 +64,7 @@ fn check_invitation(
     Ok(())
 }
 
-fn check_room(state: &State) -> Result<(), Rejected> {
+fn check_room(state: &ClusterState) -> Result<(), Rejected> {
     if state.security.join.tokens.len() >= TOKENS_MAX {
         return Err(Rejected::conflict("limit reached: 10,000 open or recently ended join tokens"));
     }
@@ -253,7 +253,7 @@ mod tests {
 
     const TTL_MS: u64 = 60_000;
 
-    fn run(state: &mut State, now_ms: u64, command: Command) -> Outcome {
+    fn run(state: &mut ClusterState, now_ms: u64, command: Command) -> Outcome {
         crate::state::apply::apply(state, Revision(1), &Proposal { now_ms, command })
     }
 
@@ -286,7 +286,7 @@ mod tests {
             count in 1..4_u32,
             claims in prop::collection::vec((0..6_u8, 0..2 * TTL_MS), 0..30),
         ) {
-            let mut state = State::default();
+            let mut state = ClusterState::default();
             run(&mut state, 0, Command::init("c".to_owned(), 1 << 20)).unwrap();
             let invitation = Box::new(Invitation {
                 name: String::new(),
@@ -329,7 +329,7 @@ mod tests {
         fn a_token_admits_one_machine_before_its_expiry_and_never_reopens(
             steps in prop::collection::vec((op(), 0..2 * TTL_MS), 0..60),
         ) {
-            let mut state = State::default();
+            let mut state = ClusterState::default();
             run(&mut state, 0, Command::init("c".to_owned(), 1 << 20)).unwrap();
             let (mut winners, mut ended) = (BTreeMap::new(), BTreeSet::new());
             for (op, now_ms) in steps {

@@ -5,7 +5,7 @@ use tidewater_proto::{ids::VolumeId, reason::Reason, rpc, units::counted};
 
 use super::{Step, events::Note, standby::guards};
 use crate::state::{
-    State,
+    ClusterState,
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
     table::Single,
@@ -29,7 +29,7 @@ pub(super) fn put(step: &mut Step<'_>, volume: VolumeId, keys: Option<rpc::KeySl
 
 /// Fails if `keys` could not decrypt the data that the volume and its snapshots already have.
 pub(super) fn check_same_master(
-    state: &State,
+    state: &ClusterState,
     volume: VolumeId,
     keys: Option<&rpc::KeySlots>,
 ) -> Result<(), Rejected> {

@@ -17,7 +17,7 @@ use super::{
     sets,
 };
 use crate::state::{
-    State,
+    ClusterState,
     migration::{
         Certificate, Intent, MigrationRow, Op, Phase, Release, Start, Traffic, member_on,
         placement_of,
@@ -50,7 +50,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     }
 }
 
-pub(crate) fn find(state: &State, id: u64) -> Result<&MigrationRow, Rejected> {
+pub(crate) fn find(state: &ClusterState, id: u64) -> Result<&MigrationRow, Rejected> {
     let row = state.migrations.get(id);
     row.ok_or_else(|| {
         Rejected::not_found(format!("migration {id} does not exist"))
@@ -65,7 +65,7 @@ fn wrong_phase(row: &MigrationRow, action: &str) -> Rejected {
 }
 
 /// The migration, if it is still running in the phase that the proposer saw.
-fn in_phase(state: &State, id: u64, phase: Phase) -> Result<MigrationRow, Rejected> {
+fn in_phase(state: &ClusterState, id: u64, phase: Phase) -> Result<MigrationRow, Rejected> {
     let row = find(state, id)?;
     if row.phase != phase || phase.next().is_none() {
         return Err(wrong_phase(row, "advance"));
@@ -74,7 +74,7 @@ fn in_phase(state: &State, id: u64, phase: Phase) -> Result<MigrationRow, Reject
 }
 
 /// Fails if `volume` has a running migration.
-pub(crate) fn check_idle(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+pub(crate) fn check_idle(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let Some(MigrationRow { id, volume_name, .. }) = state.migrations.running.get(&volume) else {
         return Ok(());
     };
@@ -85,7 +85,7 @@ pub(crate) fn check_idle(state: &State, volume: VolumeId) -> Result<(), Rejected
 
 /// Validates a start command and returns the rows that it would insert, with migration id 0.
 pub(crate) fn prepare(
-    state: &State,
+    state: &ClusterState,
     args: &Start,
 ) -> Result<(MigrationRow, Vec<(SegmentId, Intent)>), Rejected> {
     let id = args.spec.volume;
@@ -149,7 +149,7 @@ pub(crate) fn prepare(
 }
 
 fn check_space(
-    state: &State,
+    state: &ClusterState,
     needed: &BTreeMap<ServerId, u64>,
     free_bytes: &[(ServerId, u64)],
 ) -> Result<(), Rejected> {
@@ -278,7 +278,7 @@ pub(super) fn cancel(step: &mut Step<'_>, volume: VolumeId, cause: &str) {
     }
 }
 
-fn moving(state: &State, segment: SegmentId) -> Result<(MigrationRow, Intent), Rejected> {
+fn moving(state: &ClusterState, segment: SegmentId) -> Result<(MigrationRow, Intent), Rejected> {
     let row = state.migrations.running.get(&segment.volume).cloned();
     let found = row.zip(state.migrations.intent(segment).cloned());
     found.ok_or_else(|| Rejected::conflict(format!("segment {segment} is not migrating")))

@@ -54,7 +54,7 @@ use tidewater_proto::{
 
 pub(crate) use self::sets::floor;
 use super::{
-    State,
+    ClusterState,
     command::{Command, Proposal},
     outcome::{Outcome, Rejected},
     precondition::Precondition,
@@ -64,7 +64,7 @@ use super::{
 
 /// A command being applied.
 struct Step<'a> {
-    state: &'a mut State,
+    state: &'a mut ClusterState,
     revision: Revision,
     now_ms: u64,
 }
@@ -98,7 +98,7 @@ fn guarded(step: &mut Step<'_>, preconditions: &[Precondition], command: &Comman
 }
 
 /// Applies the command at log index `revision`.
-pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) -> Outcome {
+pub(crate) fn apply(state: &mut ClusterState, revision: Revision, proposal: &Proposal) -> Outcome {
     let initialised = state.cluster().is_some();
     let step = &mut Step { state, revision, now_ms: proposal.now_ms };
     let command = proposal.command.unattributed();

@@ -8,14 +8,14 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
 
 use super::{Step, events::Note};
 use crate::state::{
-    State,
+    ClusterState,
     migration::{Home, MigrationRow, Phase, Reason},
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
 };
 
 /// Pins the volume of a migration that can no longer roll back. Below level 2, the planner's moves pin too.
-pub(super) fn pin_after(state: &mut State, row: &MigrationRow) {
+pub(super) fn pin_after(state: &mut ClusterState, row: &MigrationRow) {
     let pins = match row.spec.reason {
         Reason::Manual => true,
         Reason::Rebalance => false,
@@ -66,7 +66,7 @@ pub(super) fn lift_planner_pins(step: &mut Step<'_>) {
 ///
 /// A move of the entire volume replaced the pin, and a partial move only created a missing one. So the last entire
 /// move decides, but an operator's partial move after it still pins the volume in place.
-fn operator_pin(state: &State, volume: VolumeId, home: Home) -> Option<Home> {
+fn operator_pin(state: &ClusterState, volume: VolumeId, home: Home) -> Option<Home> {
     let has_pinned = |row: &&MigrationRow| {
         row.spec.volume == volume
             && row.spec.reason != Reason::Rebalance
@@ -91,7 +91,7 @@ fn operator_pin(state: &State, volume: VolumeId, home: Home) -> Option<Home> {
 }
 
 /// Whether the planner may have moved `volume` in a migration that the history no longer holds.
-fn has_forgotten_planner_move(state: &State, volume: VolumeId) -> bool {
+fn has_forgotten_planner_move(state: &ClusterState, volume: VolumeId) -> bool {
     let decisions = &state.predict.decisions;
     if (decisions.len() as u64) < state.predict_totals().decisions {
         // The oldest decisions are gone too. A standing never expires, but it also counts vetoes.

@@ -9,7 +9,7 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, reason::Re
 
 use super::{Step, events::Note, migration};
 use crate::state::{
-    State,
+    ClusterState,
     migration::{self as migrations, Reason::Proximity, Spec, Start},
     outcome::{Applied, Outcome, Rejected},
     predict::{
@@ -56,7 +56,7 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     expire_pending(step, |row| row.recommendation.volume == volume);
 }
 
-pub(crate) fn find(state: &State, id: u64) -> Result<&DecisionRow, Rejected> {
+pub(crate) fn find(state: &ClusterState, id: u64) -> Result<&DecisionRow, Rejected> {
     let row = state.predict.decisions.get(&id);
     row.ok_or_else(|| {
         Rejected::not_found(format!("decision {id} does not exist"))
@@ -301,7 +301,7 @@ fn record(
 
 /// The decision that an overfull history drops. Every attach can cause a decision for proximity, so those displace the
 /// others only up to half of the history. Below feature level 4 there are none, and the oldest decision goes.
-fn surplus_decision(state: &State) -> Option<u64> {
+fn surplus_decision(state: &ClusterState) -> Option<u64> {
     let decisions = &state.predict.decisions;
     if decisions.len() <= DECISIONS_MAX {
         return None;

@@ -7,7 +7,7 @@ use tidewater_proto::{ids::VolumeId, protection::KEPT_MAX, rpc::PolicySettings};
 
 use super::{Step, events::Note, snapshot, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     backup::LastBackup,
     outcome::{Applied, Outcome, Rejected},
     protection::{Mark, Op, PolicyRow, Record},
@@ -84,7 +84,7 @@ fn validate(name: &str, settings: &PolicySettings) -> Result<(), String> {
 
 /// Returns the settings in their stored form, or the reason why they cannot replace the policy's `revision`.
 pub(crate) fn check_set(
-    state: &State,
+    state: &ClusterState,
     name: &str,
     settings: &PolicySettings,
     revision: u64,
@@ -267,7 +267,7 @@ fn record_backup(
 
 /// Repeats the checks that may have become untrue since the leader chose the snapshot.
 fn may_expire(
-    state: &State,
+    state: &ClusterState,
     policy: &PolicyRow,
     needed: &BTreeSet<SnapshotKey>,
     key: SnapshotKey,

@@ -5,7 +5,7 @@ use tidewater_proto::{rpc, units::ByteSize};
 
 use super::{Step, events::Note, volumes::is_name};
 use crate::state::{
-    State,
+    ClusterState,
     command::CreateVolume,
     outcome::{Applied, Limit, Outcome, Rejected},
     quota::{Op, PERMILLE, of_cluster, of_prefix, pending_name},
@@ -54,7 +54,7 @@ struct Charge<'a> {
 }
 
 impl<'a> Charge<'a> {
-    fn of(state: &'a State, volume: &'a VolumeRow) -> Self {
+    fn of(state: &'a ClusterState, volume: &'a VolumeRow) -> Self {
         let size_bytes = if volume.trashed.is_some() { 0 } else { volume.size_bytes };
         let pending_name = pending_name(state, volume.id);
         Self { name: &volume.name, pending_name, size_bytes, replicas: volume.replicas }
@@ -72,7 +72,7 @@ impl<'a> Charge<'a> {
 
 /// Checks a new volume. `pending_name` is the final name of an import.
 pub(super) fn check_new(
-    state: &State,
+    state: &ClusterState,
     args: &CreateVolume,
     pending_name: Option<&str>,
 ) -> Result<(), Rejected> {
@@ -82,13 +82,13 @@ pub(super) fn check_new(
 }
 
 /// Checks that `volume` may replace its stored row.
-pub(super) fn check_change(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+pub(super) fn check_change(state: &ClusterState, volume: &VolumeRow) -> Result<(), Rejected> {
     let before = state.volumes.get(&volume.id).map(|row| Charge::of(state, row));
     check(state, before.unwrap_or_default(), Charge::of(state, volume))
 }
 
 /// Only growth is refused, so volumes above a lowered cap can still be renamed.
-fn check(state: &State, before: Charge<'_>, after: Charge<'_>) -> Result<(), Rejected> {
+fn check(state: &ClusterState, before: Charge<'_>, after: Charge<'_>) -> Result<(), Rejected> {
     for (prefix, &limit) in state.policies.quotas.prefixes.iter() {
         if let growth @ 1.. = after.under(prefix).saturating_sub(before.under(prefix)) {
             check_growth(&of_prefix(state, prefix, limit), growth)?;
@@ -145,9 +145,11 @@ mod tests {
             3 => Command::DeleteVolume { name, keep_ms: 1 },
             4 => Command::RestoreVolume { id, name },
             5 => Command::SetReplicas { name, replicas },
-            6 => {
-                Command::Job(job::Op::BeginImport { volume, name: to, plan: job::Plan::default() })
-            }
+            6 => Command::Job(job::Op::BeginImport {
+                volume,
+                name: to,
+                plan: job::JobSize::default(),
+            }),
             7 => Command::Quota(Op::Cluster { permille: Some(replicas.into()) }),
             _ => cap(["a/", "a/b/"].choose(random).unwrap(), size_bytes),
         }

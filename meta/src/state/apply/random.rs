@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{prelude::*, sample::Index};
 use tidewater_proto::{
-    erasure::{BASES_MAX, BaseState, Coding, Policy, Scheme},
+    erasure::{BASES_MAX, BaseState, Coding, CodingPolicy, Scheme},
     ids::{Epoch, ReplicaId, Revision, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{SegmentRecord, SetChange},
     rpc,
@@ -14,7 +14,7 @@ use tidewater_proto::{
 use super::apply;
 use crate::{
     state::{
-        State,
+        ClusterState,
         command::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, CreateVolume,
             LearnerSource, Proposal, Terms,
@@ -72,7 +72,7 @@ fn slo_command(volume: String, iops: Option<u64>) -> Command {
 
 /// Sets or clears a volume's erasure policy, or orders it to encode or thaw.
 fn erasure_command(volume: String, kind: u8) -> Command {
-    let policy = Policy { scheme: Scheme { data: 2, parity: 2 }, cold_after_ms: None };
+    let policy = CodingPolicy { scheme: Scheme { data: 2, parity: 2 }, cold_after_ms: None };
     Command::Erasure(match kind {
         0 => erasure::Op::Encode { volume },
         1 => erasure::Op::Thaw { volume },
@@ -272,7 +272,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn records(state: &State) -> Vec<SegmentRecord> {
+fn records(state: &ClusterState) -> Vec<SegmentRecord> {
     let volumes = state.volumes.iter().map(|(&id, _)| id);
     volumes.flat_map(|id| state.segments_of(id, 0)).map(|r| r.as_ref().clone()).collect()
 }
@@ -314,7 +314,7 @@ fn coding_change(record: &SegmentRecord, base: Index, kind: u8, server: u64) -> 
 }
 
 /// The command that `step` means in this state; none if there is nothing to choose from.
-fn resolve(state: &State, step: &Step) -> Option<Command> {
+fn resolve(state: &ClusterState, step: &Step) -> Option<Command> {
     let records = records(state);
     Some(match step {
         Step::Fixed(command) => command.clone(),
@@ -402,7 +402,7 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
 }
 
 /// Asserts the invariants of a segment record.
-fn check_record(state: &State, record: &SegmentRecord) {
+fn check_record(state: &ClusterState, record: &SegmentRecord) {
     assert!(record.member(record.primary).is_some(), "primary is no member: {record:?}");
     assert!(record.members.len() <= usize::from(record.replicas) + 1, "{record:?}");
     let holders: Vec<_> =
@@ -428,7 +428,7 @@ fn check_record(state: &State, record: &SegmentRecord) {
 }
 
 /// Asserts the invariants of a record's bases.
-fn check_coding(state: &State, record: &SegmentRecord) {
+fn check_coding(state: &ClusterState, record: &SegmentRecord) {
     let coding = &record.coding;
     assert_eq!(coding.policy.as_ref(), state.erasure.policies.get(&record.segment.volume));
     assert!(coding.bases.len() <= BASES_MAX, "{record:?}");
@@ -456,7 +456,7 @@ struct History {
 
 impl History {
     /// A fragment leaves its base only by being retired, so that its server deletes it.
-    fn check_fragments(&mut self, state: &State) {
+    fn check_fragments(&mut self, state: &ClusterState) {
         let records = records(state);
         let live = records.iter().flat_map(|r| r.coding.locations()).map(|at| at.id).collect();
         let retired = records.iter().flat_map(|r| &r.retired).map(|member| member.replica);
@@ -469,7 +469,7 @@ impl History {
         );
     }
 
-    fn check(&mut self, state: &State) {
+    fn check(&mut self, state: &ClusterState) {
         self.check_fragments(state);
         for record in records(state) {
             check_record(state, &record);
@@ -518,7 +518,7 @@ proptest! {
     fn random_histories_keep_the_invariants_and_replay_to_the_same_hash(
         steps in prop::collection::vec(step(), 1..190)
     ) {
-        let mut state = State::default();
+        let mut state = ClusterState::default();
         let mut log = initial();
         let mut rows = BTreeMap::new();
         let mut history = History::default();
@@ -543,13 +543,13 @@ proptest! {
             prop_assert!(crate::narrative::has_sentence(row), "no sentence describes {row:?}");
         }
 
-        let mut replayed = State::default();
+        let mut replayed = ClusterState::default();
         let mut again = BTreeMap::new();
         for (revision, command) in (1..).zip(log) {
             run(&mut replayed, revision, command, &mut again);
         }
         prop_assert_eq!(replayed.hash(), state.hash());
-        let loaded = State::load(rows).expect("own rows");
+        let loaded = ClusterState::load(rows).expect("own rows");
         prop_assert_eq!(loaded.hash(), state.hash());
         prop_assert_eq!(&loaded.index, &state.index);
         prop_assert_eq!(loaded.header.counters.get(&Single), state.header.counters.get(&Single));
@@ -558,7 +558,7 @@ proptest! {
 
 /// Applies a command and stores the changed rows. Returns whether the command was accepted.
 fn run(
-    state: &mut State,
+    state: &mut ClusterState,
     revision: u64,
     command: Command,
     rows: &mut BTreeMap<Vec<u8>, Vec<u8>>,

@@ -12,7 +12,7 @@ use tidewater_proto::{
 
 use super::{Step, batch::BATCH_MAX, events::Note};
 use crate::state::{
-    State,
+    ClusterState,
     outcome::{Applied, Rejected},
     rows::EventKind,
 };
@@ -90,12 +90,16 @@ pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverifi
 }
 
 /// The first of the reports in a heartbeat of `server` for which a comparison is waiting.
-pub(crate) fn news(state: &State, server: ServerId, logs: &[rpc::LogReport]) -> Vec<LogReport> {
+pub(crate) fn news(
+    state: &ClusterState,
+    server: ServerId,
+    logs: &[rpc::LogReport],
+) -> Vec<LogReport> {
     let reports = logs.iter().map(LogReport::from);
     reports.filter(|report| is_news(state, server, report)).take(BATCH_MAX).collect()
 }
 
-fn is_news(state: &State, server: ServerId, report: &LogReport) -> bool {
+fn is_news(state: &ClusterState, server: ServerId, report: &LogReport) -> bool {
     let Some(record) = state.segment(report.segment) else { return false };
     let absent = record.recovery.absent(report.replica);
     absent.filter(|absent| absent.epoch == report.epoch && !absent.diverged).is_some_and(|absent| {

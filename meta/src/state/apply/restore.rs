@@ -37,7 +37,7 @@ use super::{
     servers::run_of,
 };
 use crate::state::{
-    State,
+    ClusterState,
     command::ReportCopies,
     outcome::{Applied, Outcome, Rejected},
     rows::{EventKind, ReplicaRow, RestoreRow, VolumeRow},
@@ -54,7 +54,7 @@ const EPOCHS_SKIPPED: u64 = 1 << 20;
 /// Puts a backup's state into restore mode, awaiting reports from `servers` chunkservers. All attachments
 /// end, because any may have been fenced since the backup. New ids start at `numbers_from` if it exceeds the
 /// issued ids.
-pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
+pub(crate) fn begin(state: &mut ClusterState, servers: u32, numbers_from: u64) {
     state.attachments.clear();
     state.index.requests.clear();
     state.index.fencing.clear();
@@ -92,7 +92,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
 
 /// Disables trash expiry, because a volume may have been restored from the trash after the backup and be in
 /// use.
-fn keep_trash(state: &mut State) {
+fn keep_trash(state: &mut ClusterState) {
     let trashed: Vec<_> = state.index.trashed.iter().copied().collect();
     for id in trashed {
         if let Some(volume) = state.volumes.get_mut(&id)
@@ -119,19 +119,19 @@ pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
 }
 
 /// Whether this run of `server` has yet to report its replicas.
-pub(crate) fn is_awaited(state: &State, server: ServerId, run: RunId) -> bool {
+pub(crate) fn is_awaited(state: &ClusterState, server: ServerId, run: RunId) -> bool {
     state.restoring().is_some_and(|row| row.reported.get(&server) != Some(&run))
 }
 
 /// Known servers that have not yet reported their replicas.
-pub(crate) fn awaited(state: &State, row: &RestoreRow) -> BTreeSet<ServerId> {
+pub(crate) fn awaited(state: &ClusterState, row: &RestoreRow) -> BTreeSet<ServerId> {
     let registered = state.servers.keys().copied();
     let known = registered.chain(row.named.iter().copied());
     known.filter(|server| !row.reported.contains_key(server)).collect()
 }
 
 /// Number of servers that must still report, excluding those in `without`.
-pub(crate) fn missing(state: &State, row: &RestoreRow, without: &[ServerId]) -> usize {
+pub(crate) fn missing(state: &ClusterState, row: &RestoreRow, without: &[ServerId]) -> usize {
     let given_up: BTreeSet<_> =
         without.iter().filter(|server| !row.reported.contains_key(server)).collect();
     let named = awaited(state, row).iter().filter(|server| !given_up.contains(server)).count();
@@ -273,7 +273,7 @@ fn raise_volume(
 
 /// The backup record and replica reports for one segment.
 struct Known<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     row: &'a RestoreRow,
     volume: &'a VolumeRow,
     backup: Option<SegmentRecord>,

@@ -13,7 +13,7 @@ use tidewater_proto::{
 
 use super::{Step, events::Note, migration, servers::run_of, sets};
 use crate::state::{
-    State,
+    ClusterState,
     command::{Active, AddLearner, ChangeSet, CreateSegment, LearnerSource},
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{EventKind, VolumeRow},
@@ -28,13 +28,13 @@ pub(crate) fn segments_of(volume: &VolumeRow, segment_bytes: u64) -> u32 {
     volume.size_bytes.div_ceil(segment_bytes) as u32
 }
 
-fn record(state: &State, segment: SegmentId) -> Result<&Arc<SegmentRecord>, Rejected> {
+fn record(state: &ClusterState, segment: SegmentId) -> Result<&Arc<SegmentRecord>, Rejected> {
     state.segment(segment).ok_or(Rejected::UnknownSegment { segment })
 }
 
 /// The record, if it is still at the epoch that the proposer saw.
 pub(super) fn record_at(
-    state: &State,
+    state: &ClusterState,
     segment: SegmentId,
     expected: Epoch,
 ) -> Result<SegmentRecord, Rejected> {

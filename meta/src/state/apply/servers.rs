@@ -8,7 +8,7 @@ use tidewater_proto::{
 
 use super::{Step, events::Note, recovery, restore};
 use crate::state::{
-    State,
+    ClusterState,
     command::{REPAIR, RegisterServer, UpdateServer},
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{EventKind, ServerRow},
@@ -71,7 +71,7 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
     Ok(Applied::Server(id))
 }
 
-pub(super) fn find(state: &State, server: ServerId) -> Result<&ServerRow, Rejected> {
+pub(super) fn find(state: &ClusterState, server: ServerId) -> Result<&ServerRow, Rejected> {
     state.servers.get(&server).ok_or(Rejected::UnknownServer { server })
 }
 
@@ -99,7 +99,7 @@ fn raise_led(step: &mut Step<'_>, server: ServerId) -> usize {
 }
 
 /// The run that may serve as primary on `server` from now on.
-pub(crate) fn run_of(state: &State, server: ServerId) -> RunId {
+pub(crate) fn run_of(state: &ClusterState, server: ServerId) -> RunId {
     // A server with a replica cannot be removed, so a member's server has a row.
     state.servers.get(&server).map(|row| row.run).unwrap_or_default()
 }
@@ -168,7 +168,7 @@ pub(super) fn forget(step: &mut Step<'_>, row: ServerRow) {
 }
 
 /// The number of absent replicas on `server` that are kept only for a comparison.
-fn dispensable(state: &State, server: ServerId) -> u32 {
+fn dispensable(state: &ClusterState, server: ServerId) -> u32 {
     let records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
     let full = records.filter(|r| r.is_active() && r.members.len() >= usize::from(r.replicas));
     let is_absent = |record: &SegmentRecord| {

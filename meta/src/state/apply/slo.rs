@@ -7,7 +7,7 @@ use super::{
     volumes::{is_name, named},
 };
 use crate::state::{
-    State,
+    ClusterState,
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
     slo::{INTERVALS_MS, Op, Slo, Subject},
@@ -43,7 +43,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     Ok(Applied::Done)
 }
 
-fn set(state: &mut State, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> {
+fn set(state: &mut ClusterState, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> {
     if slo == Slo::default() || [slo.p99_us, slo.iops, slo.bytes_per_second].contains(&Some(0)) {
         return Err(Rejected::invalid("an SLO needs at least one target, and none may be 0"));
     }

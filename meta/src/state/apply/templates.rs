@@ -4,16 +4,16 @@
 use tidewater_proto::ids::VolumeId;
 
 use super::snapshot;
-use crate::state::{State, outcome::Rejected, rows::VolumeRow};
+use crate::state::{ClusterState, outcome::Rejected, rows::VolumeRow};
 
-fn is_dead(state: &State, id: VolumeId) -> bool {
+fn is_dead(state: &ClusterState, id: VolumeId) -> bool {
     state.index.trashed.contains(&id) && state.is_chained_template(id)
 }
 
 /// The volumes that inherit from `volume`, each before its parent. Fails if there are any, unless `volume` is a
 /// retired template and they all are retired templates in the trash.
 pub(super) fn dead_descendants(
-    state: &State,
+    state: &ClusterState,
     volume: &VolumeRow,
 ) -> Result<Vec<VolumeId>, Rejected> {
     let Err(refusal) = snapshot::check_no_clones_of(state, volume) else { return Ok(Vec::new()) };
@@ -30,7 +30,7 @@ pub(super) fn dead_descendants(
 }
 
 /// Fails if `volume` would leave the trash before the templates that hold its data.
-pub(super) fn check_restore(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+pub(super) fn check_restore(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let dead = state.snapshots.ancestors(volume).filter(|key| is_dead(state, key.volume));
     let mut ids: Vec<_> = dead.map(|key| key.volume.to_string()).collect();
     if ids.is_empty() {

@@ -165,7 +165,7 @@ fn nothing_is_applied_before_the_cluster_is_created_and_it_is_created_once() {
     let mut world = World::new(0);
     let again = Command::init("other".to_owned(), 1 << 20);
     assert_eq!(world.run(again), Err(Rejected::ClusterExists { uuid: "test".to_owned() }));
-    let mut empty = World { state: crate::state::State::default(), revision: 0 };
+    let mut empty = World { state: crate::state::ClusterState::default(), revision: 0 };
     let early = empty.run(Command::CreateVolume(volume("v", 1)));
     assert_eq!(early, Err(Rejected::NoCluster));
 }

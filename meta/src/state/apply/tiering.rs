@@ -7,11 +7,11 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::ServerId};
 
 use super::{Step, events::Note, volumes::is_name};
 use crate::state::{
-    State,
+    ClusterState,
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{EventKind, ServerRow},
     table::Single,
-    tiering::{Op, Policy, Scope},
+    tiering::{Op, Scope, TieringPolicy},
 };
 
 const PROGRAM_POLICIES_MAX: usize = 10_000;
@@ -34,7 +34,12 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     }
 }
 
-fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor: &str) -> Outcome {
+fn set_policy(
+    step: &mut Step<'_>,
+    scope: &Scope,
+    policy: Option<TieringPolicy>,
+    actor: &str,
+) -> Outcome {
     if let Some(policy) = policy {
         check_form(scope, policy)?;
         check_devices(step.state, scope, policy)?;
@@ -64,7 +69,7 @@ fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor:
     Ok(Applied::Done)
 }
 
-fn describe(policy: Policy) -> String {
+fn describe(policy: TieringPolicy) -> String {
     let parts = [
         policy.off.then(|| "off".to_owned()),
         policy.pin.map(|tier| format!("pinned to {tier:?}").to_lowercase()),
@@ -77,7 +82,7 @@ fn describe(policy: Policy) -> String {
     if parts.is_empty() { "automatic".to_owned() } else { parts.join(", ") }
 }
 
-fn check_form(scope: &Scope, policy: Policy) -> Result<(), Rejected> {
+fn check_form(scope: &Scope, policy: TieringPolicy) -> Result<(), Rejected> {
     let has_limits = policy.fast_quota_bytes.is_some() || policy.cold_after_ms.is_some();
     let problem =
         if *scope != Scope::Cluster && (policy.off || policy.move_bytes_per_second.is_some()) {
@@ -97,7 +102,11 @@ fn check_form(scope: &Scope, policy: Policy) -> Result<(), Rejected> {
 }
 
 /// Refuses a policy that the devices cannot satisfy at all. `health` reports a shortage of space.
-fn check_devices(state: &State, scope: &Scope, policy: Policy) -> Result<(), Rejected> {
+fn check_devices(
+    state: &ClusterState,
+    scope: &Scope,
+    policy: TieringPolicy,
+) -> Result<(), Rejected> {
     let tiers = |server: &ServerRow| -> BTreeSet<_> {
         server.devices.iter().filter(|device| !device.failed).map(|device| device.tier).collect()
     };

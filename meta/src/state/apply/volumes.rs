@@ -11,7 +11,7 @@ use super::{
     standby::guards, templates,
 };
 use crate::state::{
-    State,
+    ClusterState,
     command::{CreateVolume, REPAIR},
     job::Task,
     outcome::{Applied, Limit, Outcome, Rejected},
@@ -30,7 +30,7 @@ const SIZES_MAX: usize = 32;
 /// Relative resizes whose retries a volume recognises.
 const GROWN_BY_MAX: usize = 128;
 
-fn records_sizes(state: &State) -> bool {
+fn records_sizes(state: &ClusterState) -> bool {
     state.feature_level() >= tidewater_proto::feature_level::RELEASE_0_2
 }
 
@@ -38,7 +38,7 @@ pub(super) fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
-fn check_size(state: &State, size_bytes: u64) -> Result<(), Rejected> {
+fn check_size(state: &ClusterState, size_bytes: u64) -> Result<(), Rejected> {
     let valid =
         size_bytes.is_multiple_of(BLOCK_BYTES) && (1..=VOLUME_BYTES_MAX).contains(&size_bytes);
     if !valid {
@@ -51,7 +51,7 @@ fn check_size(state: &State, size_bytes: u64) -> Result<(), Rejected> {
     Ok(())
 }
 
-pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Rejected> {
+pub(super) fn check_free_name(state: &ClusterState, name: &str) -> Result<(), Rejected> {
     if !is_name(name) {
         return Err(Rejected::BadName);
     }
@@ -62,7 +62,7 @@ pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Rejected>
 }
 
 /// The volume outside the trash that has this name.
-pub(super) fn named(state: &State, name: &str) -> Result<VolumeRow, Rejected> {
+pub(super) fn named(state: &ClusterState, name: &str) -> Result<VolumeRow, Rejected> {
     state
         .volume_named(name)
         .cloned()
@@ -186,7 +186,7 @@ pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
     Ok(Applied::Volume(id))
 }
 
-fn trashed(state: &State, id: VolumeId) -> Result<(VolumeRow, Trashed), Rejected> {
+fn trashed(state: &ClusterState, id: VolumeId) -> Result<(VolumeRow, Trashed), Rejected> {
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     let stay = volume.trashed.ok_or(Rejected::NotInTrash { id })?;
     Ok((volume.clone(), stay))
@@ -194,7 +194,7 @@ fn trashed(state: &State, id: VolumeId) -> Result<(VolumeRow, Trashed), Rejected
 
 /// Returns the trashed volume, unless it has been restored and deleted again since `deletion`.
 fn trashed_since(
-    state: &State,
+    state: &ClusterState,
     id: VolumeId,
     deletion: Revision,
 ) -> Result<(VolumeRow, Trashed), Rejected> {

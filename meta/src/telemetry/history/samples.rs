@@ -10,7 +10,7 @@ use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use super::Labels;
 use crate::{
-    state::State,
+    state::ClusterState,
     telemetry::{Estimates, Frame, InstanceLoad, Load, Rates, Resources},
 };
 
@@ -122,7 +122,7 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn names(&self, state: &State, frame: &Frame) -> Names {
+    pub(super) fn names(&self, state: &ClusterState, frame: &Frame) -> Names {
         let cluster = state.cluster().map(|row| row.uuid.clone()).unwrap_or_default();
         let mut names = Names { cluster, ..Names::default() };
         let mut volumes: BTreeSet<_> = self.segments.keys().map(|segment| segment.volume).collect();

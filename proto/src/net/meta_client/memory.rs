@@ -22,11 +22,11 @@ static SAVER_ENDED: Condvar = Condvar::new();
 pub(super) struct Memory {
     configured: Vec<String>,
     store: Store,
-    state: Mutex<State>,
+    state: Mutex<MembershipMemory>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct MembershipMemory {
     pub(super) known: Known,
     /// Counts the changes of `known`.
     pub(super) version: u64,
@@ -54,14 +54,17 @@ impl Memory {
         let same = memories.iter().filter_map(Weak::upgrade).find(|m| m.configured == configured);
         same.unwrap_or_else(|| {
             let store = Store::of_process();
-            let state = Mutex::new(State { known: store.load(configured), ..State::default() });
+            let state = Mutex::new(MembershipMemory {
+                known: store.load(configured),
+                ..MembershipMemory::default()
+            });
             let memory = Arc::new(Self { configured: configured.to_vec(), store, state });
             memories.push(Arc::downgrade(&memory));
             memory
         })
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, MembershipMemory> {
         lock(&self.state)
     }
 

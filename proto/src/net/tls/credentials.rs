@@ -99,7 +99,7 @@ pub struct Credentials(Arc<Shared>);
 struct Shared {
     directory: PathBuf,
     mode: Mode,
-    state: Mutex<State>,
+    state: Mutex<LoadedCredentials>,
     /// Held while the material is replaced, so that a reload and a publication cannot undo each other. Take it first.
     received: Mutex<Received>,
     /// The wrapper keeps [`Credentials`] unwind safe. The fields inside are only ever replaced as a whole.
@@ -113,7 +113,7 @@ struct Received {
     data_directory: Option<PathBuf>,
 }
 
-struct State {
+struct LoadedCredentials {
     material: Arc<Material>,
     failure: Option<LoadError>,
     peers: Vec<Weak<Peer>>,
@@ -155,7 +155,7 @@ impl Credentials {
         let lists = cache::read(&directory);
         let material = Material::parse(Files::read(&directory)?, lists.clone())?;
         material.verifier.verify(&material.chain).map_err(|error| material.blame(&error))?;
-        let state = State {
+        let state = LoadedCredentials {
             material: material.into(),
             failure: None,
             peers: Vec::new(),
@@ -381,7 +381,7 @@ impl Credentials {
         self.0.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LoadedCredentials> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -36,8 +36,8 @@ pub use subscription::{Subscriber, Subscription};
 pub mod pki {
     pub use super::{
         certificate::{Certificate, serial_number},
-        revocations::{List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
         lineage::{BACKDATE_SECONDS, ISSUER_NAME, Line, Terms},
+        revocations::{List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
         verifier::Verifier,
     };
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use self::{
     detector::Detector,
-    plan::{Inventory, Plan},
+    plan::{Inventory, NodeLossPlan},
 };
 use super::reconcile::{Context, Error, within};
 use crate::status::{found, of_meta};
@@ -183,7 +183,7 @@ impl Evictor<'_> {
         let pods = Api::<Pod>::all(self.context.client.clone());
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
         let pods = within(CALL_TIMEOUT, pods.list(&on_node)).await?.items;
-        let Plan { fence, evict } = inventory.plan(node, &pods);
+        let NodeLossPlan { fence, evict } = inventory.plan(node, &pods);
         // The calls since the last check may have spanned an outage, or the node's return.
         if !self.suspects().iter().any(|(suspect, _)| suspect == node) {
             return Ok(());

@@ -26,7 +26,7 @@ pub(super) struct Inventory<'a> {
 
 /// What to do for a lost node, in this order.
 #[derive(Debug, Default)]
-pub(super) struct Plan<'a> {
+pub(super) struct NodeLossPlan<'a> {
     /// Volumes, each with a session.
     pub(super) fence: Vec<(&'a str, u64)>,
     pub(super) evict: Vec<&'a Pod>,
@@ -74,7 +74,7 @@ impl<'a> Inventory<'a> {
     }
 
     /// Plans for a lost node that has these pods.
-    pub(super) fn plan(&self, node: &str, pods: &'a [Pod]) -> Plan<'a> {
+    pub(super) fn plan(&self, node: &str, pods: &'a [Pod]) -> NodeLossPlan<'a> {
         let running = pods.iter().filter(|pod| !has_finished(pod));
         let (mut evict, mut staying): (Vec<_>, Vec<_>) =
             running.partition(|pod| may_evict(pod, &self.volumes_of(pod)));
@@ -85,7 +85,10 @@ impl<'a> Inventory<'a> {
             staying.extend(evict.extract_if(.., |other| !kept.is_disjoint(&self.ids_of(other))));
         }
         let unused = self.attachments_on(node).iter().filter(|(volume, _)| !kept.contains(volume));
-        Plan { fence: unused.map(|&(volume, holder)| (volume, holder.session)).collect(), evict }
+        NodeLossPlan {
+            fence: unused.map(|&(volume, holder)| (volume, holder.session)).collect(),
+            evict,
+        }
     }
 
     /// The pod's Tidewater volumes.
@@ -177,7 +180,7 @@ mod tests {
         let volumes =
             ["evict", "second", "wait", "static"].map(|name| attached(name, "a", Some(12_000)));
         let persistent = persistent();
-        let Plan { fence, evict } = Inventory::new(&persistent, &volumes).plan("a", &pods);
+        let NodeLossPlan { fence, evict } = Inventory::new(&persistent, &volumes).plan("a", &pods);
         let fenced: Vec<_> = fence.iter().map(|&(volume, _)| volume).collect();
         let evicted: Vec<_> = evict.iter().map(|pod| pod.name_any()).collect();
         (fenced.join(" "), evicted.join(" "))

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::index::sample};
 use super::*;
 use crate::{
     affinity::Affinity,
-    planner::{Objective, Reason, Verdict},
+    planner::{CandidateVerdict, Objective, Reason},
 };
 
 const DAY: usize = 40;
@@ -20,8 +20,8 @@ fn timeline() -> Timeline {
 }
 
 /// Migrating one segment takes two steps.
-fn policy() -> Policy {
-    Policy {
+fn policy() -> RoundLimits {
+    RoundLimits {
         bytes_per_second: GIB as f64,
         probation_seconds: 1.0,
         budget_bytes: defaults::BUDGET_BYTES,
@@ -70,7 +70,7 @@ fn volume(load: Load, segments: &[(&[u32], f32)]) -> Volume {
     Volume { load, segments: (0..).zip(segments).map(segment).collect(), ..Volume::default() }
 }
 
-fn carry_out(cluster: &mut Cluster, plan: &Plan) {
+fn carry_out(cluster: &mut Cluster, plan: &BalancingPlan) {
     for proposal in &plan.proposals {
         for step in &proposal.moves {
             let segment = &mut cluster.volumes[proposal.volume].segments[step.segment];
@@ -87,7 +87,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan) {
 }
 
 /// Plans one round and carries it out.
-fn round(cluster: &mut Cluster) -> Plan {
+fn round(cluster: &mut Cluster) -> BalancingPlan {
     let plan = plan(cluster, &timeline(), &policy());
     carry_out(cluster, &plan);
     plan
@@ -97,7 +97,7 @@ fn highest_peak(cluster: &Cluster) -> f32 {
     table::highest(outlook(cluster, &timeline()).iter().map(|server| server.peak))
 }
 
-fn copied(plan: &Plan) -> u64 {
+fn copied(plan: &BalancingPlan) -> u64 {
     plan.proposals.iter().map(|proposal| proposal.bytes).sum()
 }
 
@@ -117,7 +117,7 @@ fn colliding_read_peaks_are_separated_by_handovers_and_then_nothing_moves() {
     assert_eq!(copied(&plan), 0);
     let Proposal { reason, sources, explanation, .. } = &plan.proposals[0];
     assert_eq!((*reason, &sources[..], explanation.peak_step), (Reason::Predicted, &[0][..], 20));
-    assert_eq!(explanation.destinations[0].verdict, Verdict::Primary);
+    assert_eq!(explanation.destinations[0].verdict, CandidateVerdict::Primary);
     assert!(explanation.promised_gain_seconds > 0.0);
     for now in 1..2 * DAY {
         for volume in &mut cluster.volumes {
@@ -219,7 +219,7 @@ fn restrictions_stop_copies_and_give_the_reason() {
         assert_eq!((written.proposals, written.held), (vec![], vec![(0, hold), (1, hold)]));
         assert_eq!(!read.proposals.is_empty(), allows_handovers, "{freedom:?}");
     }
-    let poor = Policy { budget_bytes: GIB - 1, ..policy() };
+    let poor = RoundLimits { budget_bytes: GIB - 1, ..policy() };
     assert_eq!(plan(&colliding(0.0, 55.0, 0), &timeline(), &poor).held[0].1, Hold::Budget);
 }
 
@@ -229,7 +229,7 @@ fn the_volume_with_the_higher_score_gets_a_scarce_budget() {
         let mut cluster = colliding(0.0, 55.0, 0);
         cluster.volumes[favourite].affinity =
             Affinity { heat: 1.0, fit: 1.0, ..Affinity::default() };
-        let plan = plan(&cluster, &timeline(), &Policy { budget_bytes: GIB, ..policy() });
+        let plan = plan(&cluster, &timeline(), &RoundLimits { budget_bytes: GIB, ..policy() });
         assert_eq!(plan.proposals.iter().map(|p| p.volume).collect::<Vec<_>>(), [favourite]);
     }
 }
@@ -245,7 +245,10 @@ fn the_new_primary_is_the_member_nearest_to_the_program() {
             .collect();
         let plan = round(&mut cluster);
         assert_eq!(plan.proposals[0].targets, [near]);
-        assert_eq!(plan.proposals[0].explanation.destinations[1].verdict, Verdict::Farther);
+        assert_eq!(
+            plan.proposals[0].explanation.destinations[1].verdict,
+            CandidateVerdict::Farther
+        );
     }
 }
 
@@ -301,7 +304,7 @@ fn measured_load_alone_leads_to_reactive_handovers() {
     let timeline = Timeline::reactive(10.0);
     let mut cluster = colliding(0.0, 0.0, 0);
     cluster.volumes.iter_mut().for_each(|volume| volume.load = timeline.steady(35.0, 0.0));
-    let policy = Policy { migrations: 0, ..policy() };
+    let policy = RoundLimits { migrations: 0, ..policy() };
     assert_eq!(plan(&cluster, &timeline, &policy).proposals, []);
     cluster.servers[0].background = 0.4;
     assert_eq!(plan(&cluster, &timeline, &policy).proposals[0].reason, Reason::Reactive);
@@ -313,7 +316,7 @@ fn a_small_handover_is_made_only_if_it_ends_a_measured_overload() {
     let proposals = |reads| {
         let layout = [(&[0][..], 0.97), (&[0, 1][..], 0.03)];
         let volumes = vec![volume(timeline.steady(reads, 0.0), &layout)];
-        let policy = Policy { migrations: 0, ..policy() };
+        let policy = RoundLimits { migrations: 0, ..policy() };
         plan(&Cluster { servers: servers(2), volumes }, &timeline, &policy).proposals.len()
     };
     assert_eq!([proposals(81.0), proposals(84.0)], [1, 0]);
@@ -357,7 +360,7 @@ proptest! {
     #[test]
     fn plans_keep_every_limit_and_settle(seed: u64, budget in 0..8_u64, handovers in 1..30_usize) {
         let mut cluster = random_cluster(seed);
-        let policy = Policy { budget_bytes: budget * GIB, migrations: 3, handovers, ..policy() };
+        let policy = RoundLimits { budget_bytes: budget * GIB, migrations: 3, handovers, ..policy() };
         for round in 0.. {
             prop_assert!(round < 60, "the same load keeps causing moves");
             let (before, planned) = (cluster.clone(), plan(&cluster, &timeline(), &policy));

@@ -32,7 +32,7 @@ fn far_volume(reads: f32) -> Cluster {
 fn follow_round(cluster: &mut Cluster, readers: &[Reader]) -> Followed {
     let followed = follow(cluster, &timeline(), &policy(), readers, &[]);
     let proposals = followed.approaches.iter().map(|approach| approach.proposal.clone()).collect();
-    carry_out(cluster, &Plan { proposals, ..Plan::default() });
+    carry_out(cluster, &BalancingPlan { proposals, ..BalancingPlan::default() });
     followed
 }
 
@@ -130,7 +130,7 @@ fn data_moves_before_the_peak_of_an_idle_program_and_higher_scores_go_first() {
     cluster.volumes.push(cluster.volumes[0].clone());
     cluster.volumes[1].affinity.persistence = 1.0;
     let readers = [0, 1].map(|volume| reader(&cluster, volume, 0));
-    let policy = Policy { migrations: 1, ..policy() };
+    let policy = RoundLimits { migrations: 1, ..policy() };
     let followed = follow(&cluster, &timeline(), &policy, &readers, &[]);
     let moved: Vec<_> =
         followed.approaches.iter().map(|a| (a.proposal.volume, a.proposal.moves.len())).collect();

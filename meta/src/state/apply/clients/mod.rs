@@ -8,7 +8,7 @@ use tidewater_proto::{ids::VolumeId, rpc::ClientState};
 
 use super::Step;
 use crate::state::{
-    State,
+    ClusterState,
     clients::{Mark, Op, Stage, Update},
     outcome::{Applied, Outcome, Rejected},
 };
@@ -26,7 +26,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     }
 }
 
-fn update(state: &mut State, args: &Update) -> Outcome {
+fn update(state: &mut ClusterState, args: &Update) -> Outcome {
     let is_valid =
         |text: &str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
     if !is_valid(&args.volume)
@@ -53,22 +53,22 @@ fn update(state: &mut State, args: &Update) -> Outcome {
     Ok(if store(state, &args.volume, marks) { Applied::Done } else { Applied::Unchanged })
 }
 
-fn count(state: &State) -> usize {
+fn count(state: &ClusterState) -> usize {
     state.clients.marks.values().map(Vec::len).sum()
 }
 
 /// The most marks that a name with `stored` marks may have.
-fn room(state: &State, stored: usize) -> usize {
+fn room(state: &ClusterState, stored: usize) -> usize {
     NAME_MARKS_MAX.min(stored + MARKS_MAX.saturating_sub(count(state)))
 }
 
-fn store(state: &mut State, name: &str, marks: Vec<Mark>) -> bool {
+fn store(state: &mut ClusterState, name: &str, marks: Vec<Mark>) -> bool {
     state.clients.marks.set(name.to_owned(), (!marks.is_empty()).then_some(marks))
 }
 
 /// Applies `change` to the marks of every name that has a mark which `is_affected`.
 fn change_all(
-    state: &mut State,
+    state: &mut ClusterState,
     is_affected: impl Fn(&Mark) -> bool,
     change: impl Fn(&mut Vec<Mark>),
 ) {
@@ -80,13 +80,13 @@ fn change_all(
     }
 }
 
-fn drop_forgotten(state: &mut State) {
+fn drop_forgotten(state: &mut ClusterState) {
     let is_forgotten = |mark: &Mark| mark.stage == Stage::Forgotten;
     change_all(state, is_forgotten, |marks| marks.retain(|mark| !is_forgotten(mark)));
 }
 
 /// Makes all clients of a volume's live contents stale, including those that expect other writers.
-pub(super) fn invalidate(state: &mut State, volume: VolumeId) {
+pub(super) fn invalidate(state: &mut ClusterState, volume: VolumeId) {
     let is_live =
         |mark: &Mark| mark.volume == volume && mark.snapshot == 0 && mark.stage == Stage::Recorded;
     change_all(state, is_live, |marks| {
@@ -94,7 +94,7 @@ pub(super) fn invalidate(state: &mut State, volume: VolumeId) {
     });
 }
 
-fn forget(state: &mut State, name: &str, client: &str) -> Outcome {
+fn forget(state: &mut ClusterState, name: &str, client: &str) -> Outcome {
     let mut marks = state.client_marks(name).to_vec();
     let mut is_found = false;
     // A current mark locks nobody out, and may protect a running client.

@@ -14,7 +14,7 @@ use tidewater_proto::{
 
 use super::{commit, thaw};
 use crate::state::{
-    State,
+    ClusterState,
     apply::{Step, events::Note},
     command::REPAIR,
     erasure::Change,
@@ -25,7 +25,7 @@ use crate::state::{
 
 /// A record being changed, with the ids that the change has taken. Dropping it changes nothing.
 struct Draft<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     record: SegmentRecord,
     last_id: u64,
     /// The reason and the detail of the event to record.
@@ -37,7 +37,7 @@ fn require(condition: bool, otherwise: &str) -> Result<(), Rejected> {
 }
 
 /// Whether [`apply`] would accept the change now.
-pub(crate) fn is_applicable(state: &State, segment: SegmentId, change: &Change) -> bool {
+pub(crate) fn is_applicable(state: &ClusterState, segment: SegmentId, change: &Change) -> bool {
     Draft::of(state, segment, change).is_ok()
 }
 
@@ -86,7 +86,7 @@ pub(super) fn retire(record: &mut SegmentRecord, fragments: impl IntoIterator<It
 }
 
 impl<'a> Draft<'a> {
-    fn of(state: &'a State, segment: SegmentId, change: &Change) -> Result<Self, Rejected> {
+    fn of(state: &'a ClusterState, segment: SegmentId, change: &Change) -> Result<Self, Rejected> {
         let record = state.segment(segment).ok_or(Rejected::UnknownSegment { segment })?;
         let last_id = state.header.counters.get(&Single).map_or(0, |counters| counters.replica);
         let mut draft = Self { state, record: record.as_ref().clone(), last_id, event: None };

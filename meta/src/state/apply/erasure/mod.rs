@@ -10,7 +10,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
-    erasure::{BaseState, Coding, Order, Policy, Scheme},
+    erasure::{BaseState, Coding, CodingPolicy, Order, Scheme},
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use super::{Step, events::Note, volumes::named};
 use crate::state::{
-    State,
+    ClusterState,
     domains::check_scheme,
     erasure::Op,
     migration::{Intent, Reason, Start},
@@ -80,7 +80,7 @@ fn release_holds(step: &mut Step<'_>, volume: VolumeId) {
     }
 }
 
-fn set_policy(step: &mut Step<'_>, volume: &VolumeRow, policy: Option<Policy>) -> Outcome {
+fn set_policy(step: &mut Step<'_>, volume: &VolumeRow, policy: Option<CodingPolicy>) -> Outcome {
     let id = volume.id;
     let Some(policy) = policy else {
         step.state.erasure.policies.remove(&id);
@@ -109,7 +109,7 @@ pub(crate) fn default_scheme(replicas: u8) -> Scheme {
 }
 
 fn encode(step: &mut Step<'_>, volume: &VolumeRow) -> Outcome {
-    let default = Policy { scheme: default_scheme(volume.replicas), cold_after_ms: None };
+    let default = CodingPolicy { scheme: default_scheme(volume.replicas), cold_after_ms: None };
     let policy = step.state.erasure.policies.get(&volume.id).copied().unwrap_or(default);
     set_policy(step, volume, Some(policy))?;
     release_holds(step, volume.id);
@@ -120,7 +120,11 @@ fn encode(step: &mut Step<'_>, volume: &VolumeRow) -> Outcome {
 }
 
 /// Fails if the volume's coded data would tolerate fewer losses than this many replicas.
-pub(super) fn check_replicas(state: &State, id: VolumeId, replicas: u8) -> Result<(), Rejected> {
+pub(super) fn check_replicas(
+    state: &ClusterState,
+    id: VolumeId,
+    replicas: u8,
+) -> Result<(), Rejected> {
     let bases = state.segments_of(id, 0).flat_map(|record| &record.coding.bases);
     let kept = bases.filter(|base| base.state != BaseState::Draining).map(|base| base.scheme);
     let mut schemes = state.erasure.policies.get(&id).map(|p| p.scheme).into_iter().chain(kept);
@@ -133,7 +137,7 @@ pub(super) fn check_replicas(state: &State, id: VolumeId, replicas: u8) -> Resul
 }
 
 /// Fails if `server` has a fragment that is not retired.
-pub(super) fn check_no_fragments(state: &State, server: ServerId) -> Result<(), Rejected> {
+pub(super) fn check_no_fragments(state: &ClusterState, server: ServerId) -> Result<(), Rejected> {
     match state.index.erasure.count(server).all {
         0 => Ok(()),
         count => Err(Rejected::conflict(format!(
@@ -174,7 +178,7 @@ pub(super) fn migration_started(
     }
 }
 
-fn is_for_speed(state: &State, reason: Reason, intent: &Intent) -> bool {
+fn is_for_speed(state: &ClusterState, reason: Reason, intent: &Intent) -> bool {
     let primary_tier = |servers: &[ServerId]| state.servers.get(servers.first()?)?.tier();
     match reason {
         Reason::Predicted | Reason::Reactive => true,

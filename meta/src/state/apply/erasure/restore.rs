@@ -16,7 +16,7 @@ use tidewater_proto::{
 
 use super::bases::retire;
 use crate::state::{
-    State,
+    ClusterState,
     apply::{Step, cluster},
     erasure::FragmentRow,
     rows::RestoreRow,
@@ -24,7 +24,11 @@ use crate::state::{
 };
 
 /// Stores the fragments of one report.
-pub(crate) fn report(state: &mut State, server: ServerId, fragments: &[FragmentDescription]) {
+pub(crate) fn report(
+    state: &mut ClusterState,
+    server: ServerId,
+    fragments: &[FragmentDescription],
+) {
     for description in fragments {
         let row = FragmentRow { server, description: description.clone() };
         state.erasure.reported.insert(description.id, row);
@@ -58,7 +62,7 @@ pub(in crate::state::apply) fn finish(step: &mut Step<'_>, row: &RestoreRow) {
 }
 
 fn restore(
-    state: &State,
+    state: &ClusterState,
     row: &RestoreRow,
     before: &SegmentRecord,
     mut found: Vec<FragmentRow>,
@@ -98,7 +102,7 @@ fn location(row: &FragmentRow) -> Location {
     Location { id: row.description.id, server: row.server }
 }
 
-fn restore_base(state: &State, row: &RestoreRow, base: &mut Base, found: &[&FragmentRow]) {
+fn restore_base(state: &ClusterState, row: &RestoreRow, base: &mut Base, found: &[&FragmentRow]) {
     if let Some(complete) = found.iter().find(|f| f.description.hash.is_some()) {
         base.chunks = complete.description.chunks;
     }

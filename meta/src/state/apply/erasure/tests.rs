@@ -42,7 +42,7 @@ impl World {
     }
 
     pub(crate) fn set_scheme(&mut self, scheme: Option<Scheme>) -> Outcome {
-        let policy = scheme.map(|scheme| Policy { scheme, cold_after_ms: None });
+        let policy = scheme.map(|scheme| CodingPolicy { scheme, cold_after_ms: None });
         self.run(Command::Erasure(Op::SetPolicy { volume: "v".to_owned(), policy }))
     }
 

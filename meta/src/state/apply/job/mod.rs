@@ -10,9 +10,9 @@ use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{Step, attachments, erasure::cancel, events::Note, quota, snapshot::rollback, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     command::{CreateVolume, REPAIR},
-    job::{JobRow, Op, Plan, Task},
+    job::{JobRow, JobSize, Op, Task},
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
 };
@@ -41,7 +41,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 
 /// Drops the jobs of a metadata backup. Each may have finished since, so cleaning up an import, or resuming or undoing
 /// a rollback, could destroy later writes. A rollback is unlocked, and stays listed as unverified.
-pub(super) fn begin_restore(state: &mut State) {
+pub(super) fn begin_restore(state: &mut ClusterState) {
     let mut targets = BTreeMap::new();
     for (&volume, row) in state.jobs.rows.iter() {
         // A prepared rollback may have begun to write after the backup.
@@ -55,7 +55,7 @@ pub(super) fn begin_restore(state: &mut State) {
     for (volume, snapshot) in targets {
         let task = Task::PrepareRollback { snapshot, wants_undo: false };
         let row =
-            JobRow { task, session: None, started_ms: 0, done_bytes: 0, plan: Plan::default() };
+            JobRow { task, session: None, started_ms: 0, done_bytes: 0, plan: JobSize::default() };
         state.jobs.rows.insert(volume, row);
     }
 }
@@ -76,7 +76,7 @@ fn kind(task: &Task) -> &'static str {
 
 /// The job that `session` runs, or the import on its volume that has no session yet.
 pub(crate) fn of_session(
-    state: &State,
+    state: &ClusterState,
     session: SessionId,
 ) -> Result<(VolumeId, &JobRow), Rejected> {
     let volume = attachments::volume_of(state, session)?;
@@ -90,7 +90,7 @@ pub(super) fn begin(
     volume: VolumeId,
     session: Option<SessionId>,
     task: Task,
-    plan: &Plan,
+    plan: &JobSize,
 ) -> Outcome {
     if let Some(row) = step.state.jobs.rows.get(&volume) {
         if row.session == session && row.task == task {
@@ -110,7 +110,7 @@ pub(super) fn begin(
     Ok(Applied::Done)
 }
 
-fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcome {
+fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &JobSize) -> Outcome {
     let volume = attachments::volume_of(step.state, session)?;
     if !step.state.snapshots.clones.contains(&volume) {
         return Err(Rejected::conflict("the volume is not a clone"));
@@ -118,7 +118,7 @@ fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcom
     begin(step, volume, Some(session), Task::Flatten, plan)
 }
 
-fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Plan) -> Outcome {
+fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &JobSize) -> Outcome {
     let task = Task::Import { temporary: args.name.clone(), name: name.to_owned() };
     if let Some(id) = step.state.volume_named(&args.name).map(|row| row.id)
         && step.state.jobs.rows.get(&id).is_some_and(|row| row.task == task)

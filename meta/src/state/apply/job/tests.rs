@@ -94,7 +94,7 @@ impl World {
 
     fn prepare(&mut self, session: SessionId, wants_undo: bool) -> Outcome {
         let snapshot = "s".to_owned();
-        let plan = Plan::default();
+        let plan = JobSize::default();
         self.job(Op::BeginRollback { session, snapshot, wants_undo, plan })
     }
 
@@ -113,8 +113,11 @@ impl World {
     }
 
     fn import(&mut self) -> SessionId {
-        let op =
-            Op::BeginImport { volume: volume("tmp", 1), name: "v".into(), plan: Plan::default() };
+        let op = Op::BeginImport {
+            volume: volume("tmp", 1),
+            name: "v".into(),
+            plan: JobSize::default(),
+        };
         assert_eq!(self.job(op.clone()), self.job(op), "a retry finds the same volume");
         let session = self.open("tmp").unwrap();
         self.job(Op::Progress { session, done_bytes: 0 }).unwrap();

@@ -7,7 +7,7 @@ use tidewater_proto::{
 
 use super::{ACTOR, enter, find, record, tally, wrong_status};
 use crate::state::{
-    State,
+    ClusterState,
     apply::{Step, segments::change_set},
     command::ChangeSet,
     index::is_settled,
@@ -21,7 +21,7 @@ const REASON: &str = "planner decision";
 
 /// The change that hands a segment from one server to another, if the segment is healthy and still led by `from`.
 fn change(
-    state: &State,
+    state: &ClusterState,
     segment: SegmentId,
     [from, to]: [&[ServerId]; 2],
     actor: &str,
@@ -38,7 +38,12 @@ fn change(
     Some(ChangeSet::of(record, SetChange::Handover { to: successor.replica }, actor, REASON))
 }
 
-fn forward(state: &State, volume: VolumeId, step: &SegmentMove, actor: &str) -> Option<ChangeSet> {
+fn forward(
+    state: &ClusterState,
+    volume: VolumeId,
+    step: &SegmentMove,
+    actor: &str,
+) -> Option<ChangeSet> {
     change(state, SegmentId { volume, index: step.index }, [&step.source, &step.target], actor)
 }
 

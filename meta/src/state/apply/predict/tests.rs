@@ -85,7 +85,7 @@ fn status(world: &World, id: u64) -> Status {
 #[test]
 fn new_clusters_start_in_auto_and_upgraded_ones_in_shadow() {
     assert_eq!(World::new(0).state.predict_settings().mode, Mode::Auto);
-    let mut old = World { state: State::default(), revision: 0 };
+    let mut old = World { state: ClusterState::default(), revision: 0 };
     let init = InitCluster { uuid: "old".to_owned(), segment_bytes: MIB, level: 0 };
     old.run(Command::InitCluster(init)).unwrap();
     assert_eq!(old.state.predict_settings().mode, Mode::Shadow);

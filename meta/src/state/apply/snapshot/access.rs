@@ -8,7 +8,7 @@ use tidewater_proto::{
 
 use super::{Step, attachments, edit_segments, guards, note, rollback, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     command::{Attach, CreateVolume},
     outcome::{Applied, Outcome, Rejected},
     rows::{AttachMode, AttachState, AttachmentRow, VolumeRow},
@@ -19,7 +19,7 @@ use crate::state::{
 pub(in crate::state::apply) const DEPTH_MAX: usize = 8;
 
 pub(in crate::state::apply) fn readable(
-    state: &State,
+    state: &ClusterState,
     key: SnapshotKey,
 ) -> Result<&SnapshotRow, Rejected> {
     let problem = match state.snapshots.rows.get(&key) {
@@ -34,7 +34,7 @@ pub(in crate::state::apply) fn readable(
 /// The read-only attachment of `volume` that a clone's session implies. It is never stored: the clone already
 /// keeps its ancestors from being deleted, and a derived attachment cannot outlive its session or a flatten.
 pub(crate) fn ancestor_attachment(
-    state: &State,
+    state: &ClusterState,
     session: SessionId,
     volume: VolumeId,
 ) -> Result<AttachmentRow, Rejected> {
@@ -51,7 +51,7 @@ pub(crate) fn ancestor_attachment(
 }
 
 pub(super) fn readable_named(
-    state: &State,
+    state: &ClusterState,
     volume: &str,
     name: &str,
 ) -> Result<SnapshotKey, Rejected> {
@@ -59,7 +59,7 @@ pub(super) fn readable_named(
     readable(state, key).map(|_| key)
 }
 
-fn is_retry(state: &State, args: &Attach) -> bool {
+fn is_retry(state: &ClusterState, args: &Attach) -> bool {
     state.index.requests.contains_key(&args.request)
 }
 

@@ -21,7 +21,7 @@ pub(super) use self::{
 };
 use super::{Step, attachments, events::Note, protection, standby::guards, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     outcome::{Applied, Outcome, Rejected},
     rows::{EventKind, VolumeRow},
     snapshot::{Begin, CutRow, Op, Ranges, Schedule, SnapshotKey, SnapshotRow},
@@ -85,7 +85,7 @@ fn edit_segments(step: &mut Step<'_>, volume: VolumeId, change: impl Fn(u32, &mu
 }
 
 /// Returns the volumes of a cut, or the reason why it cannot begin.
-pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>, Rejected> {
+pub(crate) fn check_begin(state: &ClusterState, args: &Begin) -> Result<Vec<VolumeRow>, Rejected> {
     let name = &args.name;
     if !volumes::is_name(name) || name.len() > NAME_BYTES_MAX || name.contains(['@', '/']) {
         return Err(Rejected::invalid(format!(
@@ -153,7 +153,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
 }
 
 /// The volumes of a cut in progress, and the row of one of them.
-fn open_cut(state: &State, id: u64) -> Result<(Vec<VolumeRow>, SnapshotRow), Rejected> {
+fn open_cut(state: &ClusterState, id: u64) -> Result<(Vec<VolumeRow>, SnapshotRow), Rejected> {
     let cut = state.snapshots.cuts.get(&id).ok_or(Rejected::NotReady)?;
     let volumes = cut.volumes.iter().map(|volume| state.volumes.get(volume).cloned());
     let row = cut
@@ -322,7 +322,7 @@ fn delete_key(step: &mut Step<'_>, key: SnapshotKey, actor: &str) -> Outcome {
 }
 
 fn check_no_clones(
-    state: &State,
+    state: &ClusterState,
     what: &str,
     is_parent: impl Fn(SnapshotKey) -> bool,
 ) -> Result<(), Rejected> {
@@ -340,7 +340,7 @@ fn check_no_clones(
 }
 
 /// Fails if any clone inherits from `volume`.
-pub(super) fn check_no_clones_of(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+pub(super) fn check_no_clones_of(state: &ClusterState, volume: &VolumeRow) -> Result<(), Rejected> {
     let what = format!("volume {:?}", volume.name);
     check_no_clones(state, &what, |parent| parent.volume == volume.id)
 }

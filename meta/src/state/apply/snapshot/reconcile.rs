@@ -6,14 +6,14 @@ use tidewater_proto::{ids::SegmentId, snapshot::Origin};
 
 use super::{Step, access, edit_segments, note};
 use crate::state::{
-    State,
+    ClusterState,
     command::REPAIR,
     outcome::Applied,
     snapshot::{CloneRow, Ranges, SnapshotKey, SnapshotRow, TableReport},
 };
 
 /// Drops the cuts that were in progress when a backup was taken. One that reached its segments is recovered from them.
-pub(in crate::state::apply) fn begin_restore(state: &mut State) {
+pub(in crate::state::apply) fn begin_restore(state: &mut ClusterState) {
     let tables = &mut state.snapshots;
     for (id, cut) in tables.cuts.iter().map(|(&id, cut)| (id, cut.clone())).collect::<Vec<_>>() {
         tables.cuts.remove(&id);

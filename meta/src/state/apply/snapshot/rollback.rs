@@ -13,16 +13,16 @@ use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{Step, access::readable_named, attachments, guards, note};
 use crate::state::{
-    State,
+    ClusterState,
     apply::job,
     command::Attach,
-    job::{JobRow, Plan, Task},
+    job::{JobRow, JobSize, Task},
     outcome::{Applied, Outcome, Rejected},
     rows::{AttachMode, VolumeRow},
     snapshot::{RollbackRow, SnapshotKey},
 };
 
-pub(super) fn check_unlocked(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+pub(super) fn check_unlocked(state: &ClusterState, volume: &VolumeRow) -> Result<(), Rejected> {
     let Some(rollback) = state.snapshots.rollbacks.get(&volume.id) else { return Ok(()) };
     let label = state.snapshot_label(SnapshotKey { volume: volume.id, id: rollback.snapshot });
     Err(Rejected::conflict(format!(
@@ -33,7 +33,11 @@ pub(super) fn check_unlocked(state: &State, volume: &VolumeRow) -> Result<(), Re
 }
 
 /// Fails if a session other than `own` uses the live volume.
-fn check_unused(state: &State, volume: VolumeId, own: Option<SessionId>) -> Result<(), Rejected> {
+fn check_unused(
+    state: &ClusterState,
+    volume: VolumeId,
+    own: Option<SessionId>,
+) -> Result<(), Rejected> {
     let mut rows = state.attachments_of(volume);
     let user = rows.find(|row| row.snapshot == 0 && !row.is_probe() && Some(row.session) != own);
     user.map_or(Ok(()), |user| Err(attachments::held_by(user)))
@@ -64,7 +68,7 @@ pub(in crate::state::apply) fn begin(
     session: SessionId,
     snapshot: &str,
     wants_undo: bool,
-    plan: &Plan,
+    plan: &JobSize,
 ) -> Outcome {
     let state = &*step.state;
     let volume = attachments::volume_of(state, session)?;

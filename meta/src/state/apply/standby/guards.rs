@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use crate::state::{
-    State,
+    ClusterState,
     apply::{attachments, snapshot},
     command::Attach,
     outcome::Rejected,
@@ -18,7 +18,7 @@ use crate::state::{
 };
 
 /// Fails if `volume` is a standby. `action` completes "cannot be".
-pub(crate) fn refuse(state: &State, volume: VolumeId, action: &str) -> Result<(), Rejected> {
+pub(crate) fn refuse(state: &ClusterState, volume: VolumeId, action: &str) -> Result<(), Rejected> {
     if state.standby(volume).is_none() {
         return Ok(());
     }
@@ -31,7 +31,7 @@ pub(crate) fn refuse(state: &State, volume: VolumeId, action: &str) -> Result<()
 }
 
 /// The row of a standby that a follower may update.
-pub(super) fn following(state: &State, volume: VolumeId) -> Result<&StandbyRow, Rejected> {
+pub(super) fn following(state: &ClusterState, volume: VolumeId) -> Result<&StandbyRow, Rejected> {
     let problem = match state.policies.standbys.rows.get(&volume).map(|row| (row, row.phase)) {
         Some((row, Phase::Clean | Phase::Dirty)) => return Ok(row),
         Some((_, Phase::Unverified)) => {
@@ -47,7 +47,7 @@ pub(super) fn following(state: &State, volume: VolumeId) -> Result<&StandbyRow, 
 }
 
 /// The snapshot with a standby's complete backup.
-pub(super) fn complete(state: &State, volume: VolumeId) -> Result<SnapshotKey, Rejected> {
+pub(super) fn complete(state: &ClusterState, volume: VolumeId) -> Result<SnapshotKey, Rejected> {
     following(state, volume)?;
     let key = state.held_snapshot(volume).ok_or_else(|| {
         Rejected::conflict(format!(
@@ -59,7 +59,11 @@ pub(super) fn complete(state: &State, volume: VolumeId) -> Result<SnapshotKey, R
 }
 
 /// Admits an attachment of the live volume. Returns the snapshot that it gets instead, or 0.
-pub(crate) fn admit(state: &State, volume: VolumeId, args: &Attach) -> Result<u64, Rejected> {
+pub(crate) fn admit(
+    state: &ClusterState,
+    volume: VolumeId,
+    args: &Attach,
+) -> Result<u64, Rejected> {
     match (args.terms.standby_role, args.mode) {
         // An agent's probe uses no data, and would keep a snapshot for as long as the agent runs.
         (None, AttachMode::ReadOnly) if args.holder.instance.ends_with(PROBE_SUFFIX) => Ok(0),
@@ -76,7 +80,11 @@ pub(crate) fn admit(state: &State, volume: VolumeId, args: &Attach) -> Result<u6
     }
 }
 
-pub(super) fn check_role(state: &State, volume: VolumeId, role: Role) -> Result<(), Rejected> {
+pub(super) fn check_role(
+    state: &ClusterState,
+    volume: VolumeId,
+    role: Role,
+) -> Result<(), Rejected> {
     if role == Role::Follow {
         return following(state, volume).map(drop);
     }
@@ -102,7 +110,7 @@ pub(super) fn check_role(state: &State, volume: VolumeId, role: Role) -> Result<
 
 /// Only the follower knows when a dirty standby is complete, so only one of `followers` may snapshot it.
 pub(crate) fn check_snapshot(
-    state: &State,
+    state: &ClusterState,
     volume: VolumeId,
     followers: &[SessionId],
 ) -> Result<(), Rejected> {
@@ -118,7 +126,7 @@ pub(crate) fn check_snapshot(
     )))
 }
 
-pub(crate) fn check_not_held(state: &State, key: SnapshotKey) -> Result<(), Rejected> {
+pub(crate) fn check_not_held(state: &ClusterState, key: SnapshotKey) -> Result<(), Rejected> {
     if state.feature_level() >= RELEASE_0_5 && state.template_anchor(key.volume) == Some(key) {
         return Err(Rejected::conflict(format!(
             "snapshot {:?} keeps its volume's other snapshots out of the trash; delete those first, or the \
@@ -136,7 +144,7 @@ pub(crate) fn check_not_held(state: &State, key: SnapshotKey) -> Result<(), Reje
 }
 
 /// Whether `reader` has a backup that its volume held earlier. Its holder's next process replaces it.
-pub(crate) fn is_superseded(state: &State, reader: &AttachmentRow) -> bool {
+pub(crate) fn is_superseded(state: &ClusterState, reader: &AttachmentRow) -> bool {
     let row = state.snapshots.rows.get(&SnapshotKey { volume: reader.volume, id: reader.snapshot });
     state.policies.standbys.rows.contains(&reader.volume)
         && row.is_some_and(SnapshotRow::is_former_backup)

@@ -12,9 +12,9 @@ use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{Step, attachments, events::Note, job, keys, snapshot, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     command::CreateVolume,
-    job::{Plan, Task},
+    job::{JobSize, Task},
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
     snapshot::{Begin, SnapshotKey},
@@ -48,7 +48,7 @@ fn validate(source: &Source) -> Result<(), Rejected> {
     is_valid.then_some(()).ok_or_else(|| Rejected::invalid("the standby's source is invalid"))
 }
 
-fn check_follows(state: &State, volume: VolumeId, source: &Source) -> Result<(), Rejected> {
+fn check_follows(state: &ClusterState, volume: VolumeId, source: &Source) -> Result<(), Rejected> {
     let own = &guards::following(state, volume)?.source;
     if own.is_same(source) {
         return Ok(());
@@ -112,7 +112,7 @@ fn mark_dirty(step: &mut Step<'_>, volume: VolumeId) {
     }
 }
 
-fn begin_update(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcome {
+fn begin_update(step: &mut Step<'_>, session: SessionId, plan: &JobSize) -> Outcome {
     let follower = attachments::find(step.state, session)?;
     let volume = follower.volume;
     if follower.standby_role != Some(Role::Follow) {
@@ -125,7 +125,10 @@ fn begin_update(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcome
 }
 
 /// Returns the snapshot to take for `commits`, or `None` if they have already been applied.
-pub(crate) fn check_commit(state: &State, commits: &[Commit]) -> Result<Option<Begin>, Rejected> {
+pub(crate) fn check_commit(
+    state: &ClusterState,
+    commits: &[Commit],
+) -> Result<Option<Begin>, Rejected> {
     let ids: BTreeSet<_> = commits.iter().map(|commit| commit.volume).collect();
     if ids.len() != commits.len() || !(1..=snapshot::GROUP_MAX).contains(&ids.len()) {
         let most = snapshot::GROUP_MAX;
@@ -148,7 +151,7 @@ pub(crate) fn check_commit(state: &State, commits: &[Commit]) -> Result<Option<B
     }))
 }
 
-fn check_member(state: &State, commit: &Commit) -> Result<(), Rejected> {
+fn check_member(state: &ClusterState, commit: &Commit) -> Result<(), Rejected> {
     let Commit { volume, session, source, backup, keys } = commit;
     validate(source)?;
     let is_valid = (backup.id.is_empty() || volumes::is_name(&backup.id))
@@ -173,7 +176,7 @@ fn check_member(state: &State, commit: &Commit) -> Result<(), Rejected> {
 
 /// A member leaves a group only when the source's group no longer includes it.
 fn check_group(
-    state: &State,
+    state: &ClusterState,
     commits: &[Commit],
     ids: &BTreeSet<VolumeId>,
 ) -> Result<(), Rejected> {
@@ -230,7 +233,7 @@ fn commit(step: &mut Step<'_>, commits: &[Commit], id: u64) -> Outcome {
 }
 
 /// A standby may have been promoted and written since the metadata was backed up, so no follower may overwrite it.
-pub(super) fn begin_restore(state: &mut State) {
+pub(super) fn begin_restore(state: &mut ClusterState) {
     let rows = &mut state.policies.standbys.rows;
     for id in rows.keys().copied().collect::<Vec<_>>() {
         if let Some(row) = rows.get_mut(&id).filter(|row| row.phase != Phase::Promoted) {

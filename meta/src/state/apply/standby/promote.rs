@@ -8,7 +8,7 @@ use tidewater_proto::{feature_level::RELEASE_0_4, ids::VolumeId, template::retir
 
 use super::{Step, attachments, guards, note, snapshot, volumes};
 use crate::state::{
-    State,
+    ClusterState,
     apply::predict::update_standing,
     command::CreateVolume,
     outcome::{Applied, Outcome, Rejected},
@@ -39,7 +39,7 @@ pub(super) fn run(step: &mut Step<'_>, names: &[String], force: bool) -> Outcome
     Ok(applied)
 }
 
-fn check(state: &State, id: VolumeId, force: bool) -> Result<(), Rejected> {
+fn check(state: &ClusterState, id: VolumeId, force: bool) -> Result<(), Rejected> {
     match state.policies.standbys.rows.get(&id).map(|row| row.phase) {
         Some(Phase::Promoted | Phase::Clean) => Ok(()),
         Some(Phase::Unverified) if force => Ok(()),
@@ -52,7 +52,7 @@ fn check(state: &State, id: VolumeId, force: bool) -> Result<(), Rejected> {
 }
 
 /// Members of the source's group can hold different backups if one of them was in the trash, or was created alone.
-fn check_same_time(state: &State, ids: &BTreeSet<VolumeId>) -> Result<(), Rejected> {
+fn check_same_time(state: &ClusterState, ids: &BTreeSet<VolumeId>) -> Result<(), Rejected> {
     let held = ids.iter().filter_map(|&id| {
         let StandbyRow { source, held, .. } = state.standby(id)?;
         Some(((&source.cluster, source.volume_id), (id, &held.as_ref()?.backup)))
@@ -116,7 +116,7 @@ fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<Volume
     if step.state.feature_level() >= RELEASE_0_4 && step.state.standing(old).stays {
         update_standing(step, new, |standing| standing.stays = true);
     }
-    let State { snapshots, policies, erasure, migrations, failover, .. } = &mut *step.state;
+    let ClusterState { snapshots, policies, erasure, migrations, failover, .. } = &mut *step.state;
     snapshots.clones.insert(new, CloneRow { parent, restored: false });
     // The retired volume still stores the data, so it keeps the settings that place it.
     copy_row(&mut policies.limits.rows, old, new);

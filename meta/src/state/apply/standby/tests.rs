@@ -155,7 +155,7 @@ impl Site {
         let Applied::Session(session) = attached else { panic!("{attached:?}") };
         let volume = self.id(name);
         if role == Role::Follow {
-            self.run(Command::Standby(Op::BeginUpdate { session, plan: Plan::default() }))?;
+            self.run(Command::Standby(Op::BeginUpdate { session, plan: JobSize::default() }))?;
             self.live.insert(volume, None);
         }
         let snapshot_id = self.live[&volume].unwrap_or(number);
