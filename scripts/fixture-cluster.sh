@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced after local-cluster.sh by the fixture scripts from level 2 on, which set `old` to their release's binary.
+# Sourced after local-cluster.sh by the fixture scripts, which set `old` to their release's binary.
 # cli/tests/cluster/upgrade/level_2.rs repeats the writes below to know the contents.
 # shellcheck disable=SC2034,SC2154 # The variables belong to local-cluster.sh and the caller.
 
@@ -56,7 +56,11 @@ crash_and_archive() {
   halt KILL gateway-1
   for name in chunkserver-{1..4}; do kill -STOP "${pid_of[$name]}"; done
   for name in meta-1 chunkserver-{1..4}; do halt KILL "$name"; done
+  write_archive "$1" meta-1 chunkserver-{1..4} backups "${@:2}"
+}
+
+# write_archive ARCHIVE PATH...: each PATH is relative to the cluster's directory.
+write_archive() {
   # RocksDB's text logs describe the machine that wrote them.
-  tar -C "$work" --sparse --numeric-owner --exclude 'LOG*' -c meta-1 chunkserver-{1..4} backups "${@:2}" |
-    gzip -9 >"$1"
+  tar -C "$work" --sparse --numeric-owner --exclude 'LOG*' -c "${@:2}" | gzip -9 >"$1"
 }

@@ -6,6 +6,7 @@ mod level_2;
 mod level_3;
 mod level_4;
 mod level_5;
+mod three_metas;
 
 use std::{
     fs,
@@ -69,6 +70,13 @@ fn extract(archive: &str, directory: &Path) {
 
 /// A stopped cluster whose data directories come from the archive of `commit`.
 fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
+    let cluster = unpack_archive(commit, spec);
+    formats::assert_released(commit, cluster.directory());
+    cluster
+}
+
+/// A stopped cluster whose data directories come from `tests/fixtures/{name}.tar.gz`.
+fn unpack_archive(name: &str, spec: ClusterSpec) -> Cluster {
     // The servers have new addresses, so they register only once their archived runs count as dead. That must happen
     // before a migration gives up on them.
     let spec =
@@ -78,9 +86,8 @@ fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     for daemon in cluster.daemons() {
         fs::remove_dir_all(cluster.directory().join(daemon.to_string())).unwrap();
     }
-    let archive = format!("{}/tests/fixtures/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let archive = format!("{}/tests/fixtures/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     extract(&archive, cluster.directory());
-    formats::assert_released(commit, cluster.directory());
     cluster
 }
 
@@ -114,6 +121,22 @@ fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
         }
         volume.close().await.unwrap();
     });
+}
+
+/// Takes over the volume from any archived writer, and fills `range` with `byte`.
+fn overwrite(cluster: &Cluster, name: &str, byte: u8, range: Range<usize>) {
+    cluster.block_on(async {
+        let open = Open::exclusive().take_over();
+        let volume = cluster.control().volume(name).open(open).await.unwrap();
+        volume.write_at(range.start as u64, vec![byte; range.len()]).await.unwrap();
+        volume.close().await.unwrap();
+    });
+}
+
+/// Waits until every process answers, and raises the cluster to the highest level.
+fn finalize(cluster: &Cluster) {
+    await_output(cluster, "cluster upgrade status", |status| status["state"] == "ready");
+    assert_eq!(ok(cluster, "cluster upgrade finalize")["level"], SUPPORTED);
 }
 
 #[test]

@@ -33,7 +33,7 @@ const _: () = assert!(
     "archive a cluster of the last release before adding a feature level"
 );
 
-fn directory_version(server: &Path) -> u32 {
+pub(super) fn directory_version(server: &Path) -> u32 {
     let catalog = RocksCatalog::open_read_only(&server.join("catalog")).unwrap();
     Marker::decode(&catalog.get(MARKER_KEY).unwrap().expect("a marker row")).unwrap().version
 }
