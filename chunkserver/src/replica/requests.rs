@@ -202,10 +202,10 @@ impl<P: Clone> RequestHandler<'_, P> {
                 self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
             }
             Action::Write { extent, data } => {
-                self.write(write(Change::Write { extent, data }, fresh))
+                self.write(write(Change::Write { extent, data }, fresh));
             }
             Action::Zero { extent, discard } => {
-                self.write(write(Change::Zero { extent, discard }, Vec::new()))
+                self.write(write(Change::Zero { extent, discard }, Vec::new()));
             }
             Action::Copy { from, to } => self.write(write(Change::Copy { from, to }, fresh)),
             Action::Compare { extent, expect, data } => {

@@ -1,5 +1,9 @@
 //! Changes of role, and the dispatch of events to the current role's handler.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+#![expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "a method path is not generic over the handler's lifetime"
+)]
 
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, Token},

@@ -228,7 +228,7 @@ impl ControlLoop {
                         Reason::StaleDirectory | Reason::DuplicateDirectory
                     ) =>
                 {
-                    return Err(ServerError::Register(error.into()));
+                    return Err(ServerError::Register(error));
                 }
                 Err(error) => tracing::warn!(%error, "re-registration failed"),
                 Ok(()) => {}

@@ -261,9 +261,8 @@ async fn start(
     let is_new = directory.identity.member.is_none();
     if is_new {
         runs::record(&dir, run)?;
-        let joined = register(&*environment.control, &registration)
-            .await
-            .map_err(|error| ServerError::Register(error.into()))?;
+        let joined =
+            register(&*environment.control, &registration).await.map_err(ServerError::Register)?;
         let rpc::RegisterServerReply { cluster, server, segment_bytes, .. } = joined;
         directory.join(Membership { cluster, server: ServerId(server), segment_bytes })?;
     }

@@ -460,7 +460,7 @@ impl Authority {
         match selection {
             Selection::Name(name) => selected.retain(|listed| listed.name == *name),
             Selection::Serial(serial) => {
-                selected.retain(|listed| listed.serial == hex::encode(serial))
+                selected.retain(|listed| listed.serial == hex::encode(serial));
             }
             Selection::File(path) => {
                 selected = vec![describe(&read_certificates(path)?[0], &self.revoked()?)];

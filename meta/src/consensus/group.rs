@@ -3,7 +3,7 @@
 use std::future::Future;
 
 use futures::StreamExt;
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{async_runtime::watch::WatchReceiver, raft::WriteOption};
 
 use crate::{
     raft::Raft,
@@ -29,7 +29,7 @@ impl Group for Raft {
 
     async fn propose_all(&self, proposals: Vec<Proposal>) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
-        let mut results = match self.client_write_many(proposals).await {
+        let mut results = match self.client_write_many(proposals, WriteOption::default()).await {
             Ok(results) => results,
             Err(error) => {
                 tracing::warn!(%error, "cannot propose");

@@ -61,7 +61,7 @@ fn ready_learners(consensus: &Consensus) -> Vec<u64> {
             && matched.is_some_and(|entry| entry.index >= needed)
             && !view.state.is_meta_withdrawn(*id)
     };
-    metrics.membership_config.membership().learner_ids().filter(is_ready).collect()
+    metrics.membership_config.membership().non_write_voter_ids().filter(is_ready).collect()
 }
 
 fn is_changing(consensus: &Consensus) -> bool {

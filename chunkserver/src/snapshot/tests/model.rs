@@ -368,7 +368,7 @@ impl Model {
             GateDecision::Wait => self.waiting.push(request),
             GateDecision::Answer(reply) => self.answered(&request, reply),
             GateDecision::Probe(probe, io) => {
-                self.unsequenced.push((Owner::Reader(probe, request), io))
+                self.unsequenced.push((Owner::Reader(probe, request), io));
             }
         }
     }

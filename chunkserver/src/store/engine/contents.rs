@@ -533,16 +533,6 @@ impl Contents {
 
 /// Blocking reads of the catalog.
 impl Contents {
-    /// Reads a replica's heat summary from the catalog. Heat is advisory, so an unreadable row counts as absent.
-    pub(crate) fn load_heat(&self, replica: ReplicaId) -> Option<Vec<u8>> {
-        self.store.catalog.get(&heat_key(replica)).ok().flatten()
-    }
-
-    /// Reads a replica's write ages. They are advisory, so an unreadable row counts as absent.
-    pub(crate) fn load_write_ages(&self, replica: ReplicaId) -> Option<Vec<u8>> {
-        self.store.catalog.get(&write_ages_key(replica)).ok().flatten()
-    }
-
     /// Reads the position of a shard's scrub. It is advisory, so an unreadable row counts as absent.
     pub(crate) fn load_scrub(&self, shard: usize) -> Option<ScrubRow> {
         ScrubRow::decode(&self.store.catalog.get(&scrub_key(shard)).ok()??)

@@ -475,13 +475,6 @@ impl Reads {
         self.fetcher.submit(true);
     }
 
-    /// Like [`submit`](Self::submit), for a caller that polls only once the store is [`Ready`](super::Ready).
-    pub(crate) fn submit_and_signal(&mut self) {
-        if self.fetcher.submit(true) {
-            self.inbox.notifier().notify_one();
-        }
-    }
-
     /// Appends the reports of the finished `io_uring` reads.
     pub(super) fn take_fetched(&mut self, reports: &mut VecDeque<super::Report>) {
         self.fetcher.take(|report| reports.push_back(report.into()));

@@ -154,18 +154,16 @@ impl Fetcher {
     }
 
     /// Submits queued reads. With `wait`, blocks briefly for a lone read on flash, which is cheaper than polling
-    /// later. Returns true in that case, and no signal announces the read.
-    pub(crate) fn submit(&mut self, wait: bool) -> bool {
-        let Ring::Here(ring) = &mut self.ring else { return false };
+    /// later. No signal announces that read.
+    pub(crate) fn submit(&mut self, wait: bool) {
+        let Ring::Here(ring) = &mut self.ring else { return };
         let is_quick =
             |fetch: &Fetch| self.store.device(fetch.device).is_some_and(Device::is_quick);
-        let waits = wait && ring.is_lone() && self.fetches.values().all(is_quick);
-        if waits {
+        if wait && ring.is_lone() && self.fetches.values().all(is_quick) {
             ring.finish_lone();
         } else {
             ring.submit();
         }
-        waits
     }
 
     /// Fails the jobs on devices that are out of service, which may never complete them.

@@ -158,7 +158,7 @@ async fn a_corrupt_recent_row_hides_no_others() {
     let slots = OpenOptions::new().write(true).open(directory.path().join("d1/slots"));
     slots.and_then(|file| file.set_len(65 * CHUNK_BYTES)).expect("grown");
     let taken = COPIES as u32 * CHUNKS;
-    assert_eq!(open(directory.path()).0.devices()[0].room(), (63 - taken, 64));
+    assert_eq!(open(directory.path()).0.contents.devices()[0].room(), (63 - taken, 64));
     let table = table(directory.path());
     let row = row(last);
     let bytes = fs::read(&table).expect("readable");

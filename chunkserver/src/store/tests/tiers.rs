@@ -16,6 +16,7 @@ use super::{
 };
 use crate::store::{
     ChunkImage, Completion, Execution, Freeze, HostTime, Record, ShardStore, Store, Tier,
+    catalog::rows::heat_key,
     disk::{Keep, SimDisk},
 };
 
@@ -288,10 +289,12 @@ fn heat_survives_a_restart_and_is_deleted_with_the_replica() {
     driver.store.destaging.save_heat(&driver.store.contents, ONE, vec![1, 2]);
     driver.poll();
     let (mut store, _) = world.after_crash(Keep::None, 1).open().expect("opens");
-    assert_eq!(store.contents.load_heat(ONE), Some(vec![1, 2]));
+    let stored_heat =
+        |store: &ShardStore| store.contents.store.catalog.get(&heat_key(ONE)).unwrap();
+    assert_eq!(stored_heat(&store), Some(vec![1, 2]));
     store.delete(ONE);
     store.poll(&mut Vec::new());
-    assert_eq!(store.contents.load_heat(ONE), None);
+    assert_eq!(stored_heat(&store), None);
 }
 
 /// A clock on which rate-limited devices hang while the lock is held.

@@ -19,7 +19,7 @@ use tidewater_base::{
     file_system::{check_free_space, check_on_disk},
 };
 use tidewater_proto::{
-    atomic_file::{self, Options},
+    atomic_file,
     units::{ByteSize, counted},
 };
 
@@ -242,6 +242,6 @@ fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
 pub(super) fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
     let path = config_path(daemon);
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
-    atomic_file::replace(&path, text, Options { mode: 0o600, ..Options::default() })
+    atomic_file::replace(&path, text, atomic_file::Options { mode: 0o600, ..Default::default() })
         .map_err(|error| failed(&path, &error))
 }

@@ -64,7 +64,7 @@ impl Announcer {
         let members = self.consensus.members();
         let members = members.membership();
         // Voters come first, so that the limit can only cut off learners.
-        let ids = members.voter_ids().chain(members.learner_ids()).take(ADDRESSES_MAX);
+        let ids = members.voter_ids().chain(members.non_write_voter_ids()).take(ADDRESSES_MAX);
         let addresses: Vec<_> =
             ids.filter_map(|id| Some(members.get_node(&id)?.addr.as_str())).collect();
         if let Ok(addresses) = HeaderValue::from_str(&addresses.join(",")) {

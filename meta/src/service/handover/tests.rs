@@ -194,7 +194,7 @@ impl Run {
                 ownership.step(own.as_ref().map_or(Input::Fenced, |own| Input::Answer(call, own)));
             }
             (84..98, None) if ownership.state == OwnershipState::Draining => {
-                self.end(client, Exit::Flushed)
+                self.end(client, Exit::Flushed);
             }
             (84..98, _) => _ = ownership.step(Input::OfferDrain),
             (98, None) => self.end(client, Exit::Flushed),

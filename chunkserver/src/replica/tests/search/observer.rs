@@ -82,6 +82,7 @@ impl Observer {
         let write = world
             .replica(id)
             .log
+            .entries
             .above(Sequence(0))
             .find(|entry| matches!(entry.change, Change::Write { data, .. } if data == value));
         let sequence = write.map_or(Sequence(0), |entry| entry.position.sequence);
