@@ -20,7 +20,10 @@ use tidewater_proto::{
 use crate::store::{
     Backends, Completion, DeviceConfig, Execution, Freeze, Identity, LimitsConfig, OpenError,
     Record, Recovered, ShardStore, Store, StoreConfig, Ticket,
-    catalog::SimCatalog,
+    catalog::{
+        Batch, Catalog, CatalogError, Indexed, SimCatalog, index,
+        rows::{CHUNK_PREFIX, MARKER_KEY, Marker},
+    },
     device::Tier,
     disk::{Disk, Keep, SimClock, SimDisk},
     journal::Shape,
@@ -126,6 +129,34 @@ impl World {
     pub(super) fn open(&self) -> Result<(ShardStore, Vec<Recovered>), OpenError> {
         ShardStore::open(&self.store()?, 0)
     }
+
+    /// The directory's format version. Opens no store.
+    pub(super) fn version(&self) -> u32 {
+        self.marker().version
+    }
+
+    /// Rewrites the catalog as a release left it whose format `version` had no split rows.
+    pub(super) fn downgrade(&self, version: u32) {
+        unsplit_rows(&Indexed(self.catalog.clone())).expect("written");
+        let marker = Marker { version, ..self.marker() };
+        self.catalog.write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]).expect("written");
+    }
+
+    fn marker(&self) -> Marker {
+        let row = self.catalog.get(MARKER_KEY).expect("readable").expect("created");
+        Marker::decode(&row).expect("well formed")
+    }
+}
+
+/// Stores every chunk row in one piece, as directories below version 8 do.
+fn unsplit_rows(catalog: &Indexed) -> Result<(), CatalogError> {
+    let mut rows = Batch::new();
+    catalog.scan(CHUNK_PREFIX, &mut |key, row| {
+        rows.push((key.to_vec(), Some(row.to_vec())));
+        Ok(())
+    })?;
+    catalog.0.write(rows)?;
+    index::rebuild(&*catalog.0).map(drop)
 }
 
 pub(super) fn segment(replica: ReplicaId) -> SegmentId {

@@ -1,6 +1,6 @@
 //! The start-up index, deferred replica rows, and space returned to the host.
 
-use std::{fs, os::unix::fs::MetadataExt as _, sync::Arc};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, sync::Arc};
 
 use tidewater_proto::{
     aligned::AlignedBuf,
@@ -8,11 +8,12 @@ use tidewater_proto::{
 };
 
 use super::{
+    crash::KEEPS,
     driver::{Driver, Op, World, segment},
     real::config,
 };
 use crate::store::{
-    Record, ShardStore, Store,
+    OpenError, Record, ShardStore, Store,
     catalog::{Batch, Catalog, CatalogError, EachRow, SimCatalog, index, rows},
     device::Reclaim,
     disk::Keep,
@@ -48,10 +49,15 @@ impl Catalog for Large {
     }
 }
 
-fn open_large(world: &World, may_scan_chunks: bool) -> Driver {
+fn large_store(world: &World, may_scan_chunks: bool) -> Result<Arc<Store>, OpenError> {
     let (config, mut backends) = world.backends();
     backends.catalog = Arc::new(Large { rows: world.catalog.clone(), may_scan_chunks });
-    let store = Store::open_on(config, &World::identity(), backends).expect("opens");
+    Store::open_on(config, &World::identity(), backends)
+}
+
+/// Opens the store without letting it scan the chunk rows.
+fn open_large(world: &World) -> Driver {
+    let store = large_store(world, false).expect("opens");
     Driver::new(ShardStore::open(&store, 0).expect("opens").0)
 }
 
@@ -84,28 +90,65 @@ fn at_feature_level_1_start_up_scans_no_chunk_row() {
         assert_eq!(world.store().expect("opens").marker.version, version);
     }
     assert!(!index::survey(&*world.catalog).expect("readable").is_stale);
-    assert_same(&mut driver, open_large(&world, false));
+    assert_same(&mut driver, open_large(&world));
 }
 
-#[test]
-fn a_stale_index_of_version_5_is_rebuilt_despite_crashes() {
-    let world = World::new();
-    let mut driver = fill(&world);
-    // A binary without the index has created chunk 0 and removed chunk 1.
-    let key = |chunk: u32| [&index::prefix(ONE)[..], &chunk.to_be_bytes(), &[0; 8]].concat();
-    let row = world.catalog.get(&key(0)).expect("readable").expect("indexed");
+fn index_key(chunk: u32) -> Vec<u8> {
+    [&index::prefix(ONE)[..], &chunk.to_be_bytes(), &[0; 8]].concat()
+}
+
+/// Rewrites the catalog of [`fill`] as a binary without the index leaves it. The stale index lacks both slots of chunk 0,
+/// and lists a removed chunk 1 in slot 7.
+fn downgrade_to_stale_version_5(world: &World) {
+    world.downgrade(5);
     assert_eq!(
-        row,
+        world.catalog.get(&index_key(0)).expect("readable").expect("indexed"),
         [1, 1, 1, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0],
         "a stored format"
     );
-    world.catalog.write(vec![(key(0), None), (key(1), Some(row))]).expect("written");
-    for (point, keep) in [(1, Keep::None), (1, Keep::All), (2, Keep::All)] {
-        let world = world.after_crash(Keep::All, 1);
-        world.clock.crash_at(point);
-        assert!(world.open().is_err());
-        assert_same(&mut driver, open_large(&world.after_crash(keep, 1), true));
+    let removed = vec![1, 1, 1, 0, 7, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
+    let stale = vec![(index_key(0), None), (index_key(1), Some(removed))];
+    world.catalog.write(stale).expect("written");
+    assert!(index::survey(&*world.catalog).expect("readable").is_stale);
+}
+
+/// Opens the directory, and converts it to the current version.
+fn convert(world: &World) -> Result<(), OpenError> {
+    let store = large_store(world, true)?;
+    store.upgrade(rows::FORMAT_VERSION)?;
+    ShardStore::open(&store, 0).map(drop)
+}
+
+/// Start-up trusts the index above version 5. If the version rose before the rebuild had finished, a crash would
+/// leave a directory whose live slots count as free.
+#[test]
+fn converting_version_5_with_a_stale_index_frees_no_live_slot_at_any_crash() {
+    let old = World::new();
+    let mut driver = fill(&old);
+    downgrade_to_stale_version_5(&old);
+    let uninterrupted = old.after_crash(Keep::All, 1);
+    convert(&uninterrupted).expect("converts");
+    let points = uninterrupted.clock.ops();
+    println!("{points} crash points, {} ways each", KEEPS.len());
+    assert!(points >= 3, "the conversion clears the index, refills it and writes the marker");
+
+    let mut versions_after_crashes = BTreeSet::new();
+    for point in 1..=points {
+        for keep in KEEPS {
+            let when = format!("crash at {point} keeping {keep:?}");
+            let crashed = old.after_crash(Keep::All, point);
+            crashed.clock.crash_at(point);
+            assert!(convert(&crashed).is_err(), "{when}");
+
+            let world = crashed.after_crash(keep, point);
+            versions_after_crashes.insert(world.version());
+            convert(&world).unwrap_or_else(|error| panic!("{when}: {error:?}"));
+            assert_eq!(world.version(), rows::FORMAT_VERSION, "{when}");
+            assert!(!index::survey(&*world.catalog).expect("readable").is_stale, "{when}");
+            assert_same(&mut driver, open_large(&world));
+        }
     }
+    assert_eq!(versions_after_crashes, BTreeSet::from([5, rows::FORMAT_VERSION]));
 }
 
 #[test]
