@@ -6,6 +6,8 @@ mod level_2;
 mod level_3;
 mod level_4;
 mod level_5;
+mod older_peers;
+mod restore;
 mod three_metas;
 
 use std::{
@@ -19,11 +21,11 @@ use std::{
 use flate2::read::GzDecoder;
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec},
+    harness::{Cluster, ClusterSpec, Daemon},
     nbd_client::NbdClient,
 };
 use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::feature_level::SUPPORTED;
+use tidewater_proto::feature_level::{OLDEST, SUPPORTED};
 
 use crate::{
     golden,
@@ -91,6 +93,13 @@ fn unpack_archive(name: &str, spec: ClusterSpec) -> Cluster {
     cluster
 }
 
+/// Adds a line of TOML to the configuration of the first meta node.
+fn configure_meta(cluster: &Cluster, setting: &str) {
+    let config = cluster.directory().join(format!("{}.toml", Daemon::Meta(0)));
+    let settings = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("{setting}\n{settings}")).unwrap();
+}
+
 /// The values of `field` in the list that `command` prints.
 fn column(cluster: &Cluster, command: &str, field: &str) -> Value {
     ok(cluster, command)["items"]
@@ -133,14 +142,25 @@ fn overwrite(cluster: &Cluster, name: &str, byte: u8, range: Range<usize>) {
     });
 }
 
+/// Waits until every process answers, and returns the upgrade status. Without an operator's command, the cluster must be
+/// at the oldest supported level: a higher level would rule out a return to release 0.4.0.
+fn await_oldest_level(cluster: &Cluster) -> Value {
+    let status =
+        await_output(cluster, "cluster upgrade status", |status| status["state"] == "ready");
+    assert_eq!(status["level"], OLDEST, "{status}");
+    status
+}
+
 /// Waits until every process answers, and raises the cluster to the highest level.
-fn finalize(cluster: &Cluster) {
-    await_output(cluster, "cluster upgrade status", |status| status["state"] == "ready");
-    assert_eq!(ok(cluster, "cluster upgrade finalize")["level"], SUPPORTED);
+fn finalize(cluster: &Cluster) -> Value {
+    await_oldest_level(cluster);
+    let finalized = ok(cluster, "cluster upgrade finalize");
+    assert_eq!(finalized["level"], SUPPORTED);
+    finalized
 }
 
 #[test]
-fn released_data_opens_and_new_features_wait_for_finalize() {
+fn level_0_cluster_keeps_its_data_and_migrates_it_before_finalize() {
     // The archive has two chunkservers. The third joins as a new server.
     let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(8 << 20) };
     let mut cluster = unpack("a992f4f", spec);
@@ -159,20 +179,14 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     assert_eq!(run(&cluster, "volume trash list").json()["items"][0]["name"], "trashed");
     run(&cluster, "program show database").expect_code(0);
 
-    let migrate = "volume migrate v --to s2,s3 --probation 0s --wait";
-    for command in [migrate, "volume set v --replicas 3"] {
-        assert!(run(&cluster, command).expect_code(4).stderr.contains("cluster upgrade finalize"));
-    }
-    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
-    assert_eq!(status["level"], 0, "{status}");
-    golden::pin("maintenance", "cluster upgrade status", &status);
-    let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
-    assert_eq!(finalized["level"], SUPPORTED);
-    golden::pin("maintenance", "cluster upgrade finalize", &finalized);
-    golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
+    golden::pin("maintenance", "cluster upgrade status", &await_oldest_level(&cluster));
+    let migrated = ok(&cluster, "volume migrate v --to s2,s3 --probation 0s --wait");
+    golden::pin("migration", "volume migrate", &migrated);
     golden::pin("migration", "migration list", &run(&cluster, "migration list").json());
     golden::pin("migration", "migration show", &run(&cluster, "migration show 1").json());
     golden::pin("maintenance", "volume set", &run(&cluster, "volume set v --replicas 2").json());
+
+    golden::pin("maintenance", "cluster upgrade finalize", &finalize(&cluster));
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
     check_data(&mut cluster);

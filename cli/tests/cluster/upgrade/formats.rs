@@ -18,7 +18,7 @@ struct Archive {
     manifests: &'static [u64],
 }
 
-/// The archive of each feature level from 0. The test that starts an archived cluster checks its level.
+/// The archive of each feature level from 0.
 const ARCHIVES: [Archive; 6] = [
     Archive { commit: "a992f4f", chunkserver: 5, repositories: &[], manifests: &[] },
     Archive { commit: "5b81c25", chunkserver: 6, repositories: &[1], manifests: &[1] },

@@ -3,13 +3,13 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Companion};
 use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::feature_level::SUPPORTED;
 
-use super::{KIB, MIB, assert_holds, column, unpack, written};
+use super::{
+    KIB, MIB, assert_holds, await_oldest_level, column, configure_meta, finalize, unpack, written,
+};
 use crate::{
-    migration::run,
     scene::{HEAL_LIMIT, four_servers},
     telemetry::{await_output, ok},
 };
@@ -46,7 +46,7 @@ fn check_data(cluster: &Cluster) {
     });
 }
 
-/// Takes a snapshot and discards a clone of it, which each feature level does in its own way.
+/// Takes a snapshot of the archived clone, and discards part of a clone of that snapshot.
 fn check_new_clone(cluster: &Cluster, name: &str) {
     ok(cluster, &format!("snapshot create clone@{name}"));
     ok(cluster, &format!("snapshot clone clone@{name} {name}"));
@@ -126,28 +126,22 @@ fn check_running_migration(cluster: &Cluster) {
 fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     let mut cluster = unpack("5b81c25", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     // With the default retention, the fixture's history would expire in about a year.
-    let config = cluster.directory().join(format!("{}.toml", Daemon::Meta(0)));
-    let settings = fs::read_to_string(&config).unwrap();
-    fs::write(config, format!("history-retention = \"36500d\"\n{settings}")).unwrap();
+    configure_meta(&cluster, r#"history-retention = "36500d""#);
     cluster.start_all().unwrap();
     cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
 
-    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
-    assert_eq!(status["level"], 1, "{status}");
+    await_oldest_level(&cluster);
     check_history(&cluster);
     check_program(&cluster, "b");
     check_data(&cluster);
     check_backups(&cluster, "before");
-    check_new_clone(&cluster, "level-1");
+    check_new_clone(&cluster, "raised");
     check_running_migration(&cluster);
     assert_eq!(
         column(&cluster, "migration list", "reason"),
         json!(["manual", "reactive", "manual"])
     );
-    assert!(pin(&cluster, "pinned") == json!([2]) && pin(&cluster, "planned").is_array());
-    assert!(run(&cluster, "volume unpin pinned").expect_code(4).stderr.contains("level 2"));
-
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
+    // The raise lifts the planner's pin, and keeps the operator's.
     assert_eq!((pin(&cluster, "pinned"), pin(&cluster, "planned")), (json!([2]), Value::Null));
     assert_eq!(
         column(&cluster, "event list --kind volume-unpinned", "subject"),
@@ -155,6 +149,8 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     );
     assert_eq!(ok(&cluster, "predict status")["mode"], "approve");
     assert_eq!(ok(&cluster, "explain decision 1")["migrationState"], "done");
+
+    finalize(&cluster);
     check_running_migration(&cluster);
     ok(&cluster, "migration resume 3");
     await_output(&cluster, "migration show 3", |migration| migration["state"] == "done");
@@ -170,7 +166,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     check_data(&cluster);
     check_backups(&cluster, "after");
     check_pruning(&cluster);
-    check_new_clone(&cluster, "level-2");
+    check_new_clone(&cluster, "finalized");
     // Last, because reading it would change the hourly mean of a fixture that was written in this hour.
     assert_holds(&cluster, "planned", &stored("planned"));
 }

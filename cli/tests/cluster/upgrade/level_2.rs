@@ -2,11 +2,9 @@
 
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
-use tidewater_proto::feature_level::SUPPORTED;
 
-use super::{KIB, MIB, assert_holds, column, unpack, written};
+use super::{KIB, MIB, assert_holds, await_oldest_level, column, finalize, unpack, written};
 use crate::{
-    migration::run,
     scene::{HEAL_LIMIT, four_servers},
     telemetry::{await_output, ok},
 };
@@ -69,14 +67,11 @@ fn check(cluster: &mut Cluster, restored: &str) {
 fn level_2_cluster_keeps_its_data_and_settings_across_finalize() {
     let mut cluster = unpack("ace16241", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
-    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
-    assert_eq!(status["level"], 2, "{status}");
+    await_oldest_level(&cluster);
     check(&mut cluster, "before");
-    let no_prediction = "tier policy set --volume v --no-prediction";
-    assert!(run(&cluster, no_prediction).expect_code(4).stderr.contains("level 3"));
+    ok(&cluster, "tier policy set --volume v --no-prediction");
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
-    ok(&cluster, no_prediction);
+    finalize(&cluster);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();

@@ -2,18 +2,16 @@
 
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
-use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{
-    KIB, MIB, assert_holds, column,
+    KIB, MIB, assert_holds, await_oldest_level, column, finalize,
     level_2::{check_shared, stored},
-    unpack, written,
+    overwrite, unpack, written,
 };
 use crate::{
     migration::run,
     scene::{HEAL_LIMIT, four_servers},
-    telemetry::{await_output, ok},
+    telemetry::ok,
 };
 
 /// The contents of the volume `team/grown` and of its encrypted backup.
@@ -50,10 +48,11 @@ fn check_encrypted_repository(cluster: &Cluster) {
 fn level_3_cluster_keeps_its_data_settings_and_encrypted_backups() {
     let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
-    await_output(&cluster, "cluster upgrade status", |status| status["level"] == 3);
+    await_oldest_level(&cluster);
     check(&mut cluster, "before");
     check_encrypted_repository(&cluster);
 
+    finalize(&cluster);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
@@ -63,24 +62,14 @@ fn level_3_cluster_keeps_its_data_settings_and_encrypted_backups() {
 }
 
 #[test]
-fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
+fn snapshots_and_clones_of_level_3_get_single_blocks() {
     let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
-    await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
-    // After a restart, the first heartbeat reply has the new level.
-    cluster.kill_all().unwrap();
-    cluster.start_all().unwrap();
+    await_oldest_level(&cluster);
     cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
     ok(&cluster, "snapshot create clone@before");
     let write = |name: &str, byte: u8, at: usize| {
-        cluster.block_on(async {
-            // The fixture's gateway still holds `v`.
-            let open = Open::exclusive().take_over();
-            let volume = cluster.control().volume(name).open(open).await.unwrap();
-            volume.write_at(at as u64, vec![byte; 4 * KIB]).await.unwrap();
-            volume.close().await.unwrap();
-        });
+        overwrite(&cluster, name, byte, at..at + 4 * KIB);
         (byte, at..at + 4 * KIB)
     };
     // The first chunk of `v` has a version from level 3. The clone has replaced chunk 0, and still inherits chunk 3.

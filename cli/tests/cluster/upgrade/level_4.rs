@@ -3,9 +3,10 @@
 use std::fs;
 
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
-use tidewater_proto::feature_level::SUPPORTED;
 
-use super::{KIB, MIB, assert_holds, level_2::check_shared, unpack, written};
+use super::{
+    KIB, MIB, assert_holds, await_oldest_level, finalize, level_2::check_shared, unpack, written,
+};
 use crate::{
     migration::run,
     scene::four_servers,
@@ -61,8 +62,7 @@ pub(super) fn check_secret(cluster: &Cluster, restored: &str) {
 fn level_4_cluster_keeps_its_single_blocks_and_encrypted_volume_across_finalize() {
     let mut cluster = unpack("ed793d38", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
-    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
-    assert_eq!(status["level"], 4, "{status}");
+    await_oldest_level(&cluster);
     check(&mut cluster, "before");
 
     // A server that is down could return with an older release.
@@ -72,9 +72,8 @@ fn level_4_cluster_keeps_its_single_blocks_and_encrypted_volume_across_finalize(
     let refused = run(&cluster, "cluster upgrade finalize").expect_code(4);
     assert!(refused.stderr.contains("s4 does not answer"), "{}", refused.stderr);
     cluster.restart(away).unwrap();
-    await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
+    finalize(&cluster);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();

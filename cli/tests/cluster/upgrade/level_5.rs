@@ -2,10 +2,10 @@
 
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
-use tidewater_proto::feature_level::SUPPORTED;
 
 use super::{
-    KIB, MIB, assert_holds, column, level_2::check_shared, level_4::check_secret, unpack, written,
+    KIB, MIB, assert_holds, await_oldest_level, column, finalize, level_2::check_shared,
+    level_4::check_secret, unpack, written,
 };
 use crate::{
     scene::four_servers,
@@ -53,11 +53,10 @@ fn check(cluster: &mut Cluster, restored: &str) {
 fn level_5_cluster_keeps_its_copied_chunks_and_policies_across_finalize() {
     let mut cluster = unpacked();
     cluster.start_all().unwrap();
-    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
-    assert_eq!(status["level"], 5, "{status}");
+    await_oldest_level(&cluster);
     check(&mut cluster, "before");
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], SUPPORTED);
+    finalize(&cluster);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
@@ -74,7 +73,7 @@ fn a_metadata_backup_of_level_5_restores() {
     for server in (0..4).map(Daemon::Chunkserver) {
         cluster.launch(server).unwrap();
     }
-    await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
+    await_oldest_level(&cluster);
     await_output(&cluster, "volume show copied", |_| true);
     check_volumes_and_settings(&cluster);
 }

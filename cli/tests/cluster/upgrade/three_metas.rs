@@ -7,6 +7,7 @@
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_meta::verify_node;
+use tidewater_proto::feature_level::{OLDEST, SUPPORTED};
 
 use super::{KIB, MIB, assert_holds, column, finalize, overwrite, unpack_archive, written};
 use crate::{
@@ -49,14 +50,17 @@ fn start_metas(cluster: &mut Cluster, metas: &[Daemon]) {
     ok(cluster, &format!("cluster set-addresses {}", nodes.join(" ")));
 }
 
-/// Compares the state hashes at a moment when all meta nodes have applied the same entries.
-fn assert_states_agree(cluster: &mut Cluster) {
+/// Compares the state hashes at a moment when all meta nodes are at `level`, and have applied the same entries.
+fn assert_states_agree(cluster: &mut Cluster, level: u32) {
     let hashes =
         cluster.await_condition("the meta nodes to reach one index", HEAL_LIMIT, |cluster| {
             let mut indexes = Vec::new();
             let mut hashes = Vec::new();
             for meta in METAS {
                 let status = cluster.status_of(meta).map_err(|error| error.to_string())?;
+                if status.feature_level != level {
+                    return Err(format!("{meta} is at level {}", status.feature_level));
+                }
                 indexes.push(status.applied);
                 hashes.push(status.state_hash);
             }
@@ -80,15 +84,15 @@ fn meta_nodes_that_applied_different_prefixes_of_an_old_log_reach_the_same_state
     let mut cluster = unpacked();
     // The chunkservers start later, because their registrations could overwrite rows that differ.
     start_metas(&mut cluster, &METAS);
-    assert_states_agree(&mut cluster);
+    assert_states_agree(&mut cluster, OLDEST);
 
     cluster.start_all().unwrap();
     check_data(&mut cluster, &stored());
     finalize(&cluster);
-    assert_states_agree(&mut cluster);
+    assert_states_agree(&mut cluster, SUPPORTED);
 }
 
-/// `cluster upgrade finalize` refuses while a server is down, so serving old data must not have that precondition.
+/// `cluster upgrade finalize` refuses while a server is down, whereas the automatic raise must not.
 #[test]
 fn an_old_cluster_serves_its_data_while_a_chunkserver_and_a_meta_node_are_dead() {
     let mut cluster = unpacked();
@@ -107,5 +111,5 @@ fn an_old_cluster_serves_its_data_while_a_chunkserver_and_a_meta_node_are_dead()
     cluster.start_all().unwrap();
     check_data(&mut cluster, &expected);
     finalize(&cluster);
-    assert_states_agree(&mut cluster);
+    assert_states_agree(&mut cluster, SUPPORTED);
 }
