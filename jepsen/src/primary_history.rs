@@ -167,8 +167,11 @@ impl Known {
     }
 
     fn hello(&self) -> rpc::Hello {
-        let client =
-            rpc::HelloClient { program: "jepsen-primary-history".to_owned(), ..Default::default() };
+        let client = rpc::HelloClient {
+            program: "jepsen-primary-history".to_owned(),
+            block_maps: true,
+            ..Default::default()
+        };
         rpc::Hello {
             version: VERSION.into(),
             features: 0,

@@ -282,28 +282,19 @@ fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
     assert_eq!((&page["matched"], &page["items"][0]["name"]), (&10.into(), &"disk-19".into()));
     assert_eq!(page["items"].as_array().map(Vec::len), Some(3));
 
-    // In the second round, the pages find the views of the `Console` service missing, as with an older leader.
-    let without_service = "(real => window.fetch = (url, options) => /api\\/(summary|.*-page|.*-detail)/.test(url) \
-         ? Promise.resolve(new Response('{}', { status: 501 })) : real(url, options))(fetch), true";
-    for is_older in [false, true] {
-        session.visit("events", &["volume-created", "of 60MiB with 1 replica."]);
-        if is_older {
-            browser.evaluate(without_service);
-            browser.await_text("#banner", &["earlier release"]);
-        }
-        browser.follow("Volumes");
-        browser.await_text("main", &["disk-00", "1–50 of 60"]);
-        browser.follow("Next");
-        browser.await_text(first_row, &["disk-50"]);
-        browser.follow("Size");
-        browser.await_text(first_row, &["disk-59"]);
-        browser.press("/K-2");
-        browser.await_text(first_row, &["disk-29"]);
-        // The field has kept the focus through the refresh.
-        browser.press("x");
-        browser.await_text("main", &["Nothing matches “K-2x”"]);
-        session.visit("volumes/disk-07", &["of 8 MiB", "volume-created"]);
-    }
+    session.visit("events", &["volume-created", "of 60MiB with 1 replica."]);
+    browser.follow("Volumes");
+    browser.await_text("main", &["disk-00", "1–50 of 60"]);
+    browser.follow("Next");
+    browser.await_text(first_row, &["disk-50"]);
+    browser.follow("Size");
+    browser.await_text(first_row, &["disk-59"]);
+    browser.press("/K-2");
+    browser.await_text(first_row, &["disk-29"]);
+    // The field has kept the focus through the refresh.
+    browser.press("x");
+    browser.await_text("main", &["Nothing matches “K-2x”"]);
+    session.visit("volumes/disk-07", &["of 8 MiB", "volume-created"]);
 
     // A new load of this page has no request under way that could start another.
     browser.open("about:blank");

@@ -64,7 +64,7 @@ fn scheme_that_outlasts_its_replicas_is_refused_or_reported() {
     assert_eq!(settings(&coded), "4 4+3");
     coded.ok("volume set v --replicas 3 --erasure 4+2");
 
-    // An older client is not refused.
+    // Only the CLI refuses this change, so a caller of the library can still leave the volume underprotected.
     let cluster = &coded.scene.cluster;
     let request = tidewater_proto::rpc::SetReplicasRequest { volume: VOLUME.into(), replicas: 2 };
     cluster.block_on(cluster.control().set_replicas(request)).expect("accepted");

@@ -82,9 +82,9 @@ fn data_left_by_lying_disks_is_served_once_an_operator_accepts_it() {
 
     let force = |damaged| {
         let keep_server = segment.members[0].server;
-        let request =
-            rpc::ForceSegmentRequest { volume, keep_server, damaged, ..Default::default() };
-        cluster.block_on(cluster.control().force_segment(request))
+        let segments = vec![rpc::ForceOrder { volume, index: 0, keep_server }];
+        let request = rpc::ForceSegmentsRequest { segments, damaged, ..Default::default() };
+        cluster.block_on(cluster.control().force_segments(request))
     };
     force(false).expect_err("it has lost something");
     force(true).expect("what is left is served");

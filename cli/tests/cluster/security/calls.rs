@@ -55,7 +55,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Admin],
         "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
-         Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
+         Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary
          Force/PlanForce Force/ForceSegments
          Hosts/StartHostMaintenance Hosts/EndHostMaintenance
          Hosts/BeginHostRemoval Hosts/ContinueHostRemoval Hosts/CancelHostRemoval
@@ -89,7 +89,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
          Hosts/GetHostNames Hosts/ListHosts
-         Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
+         Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
@@ -294,7 +294,13 @@ pub(super) async fn prepare(site: &Site, callers: &Callers) -> Objects {
         site.run_as("alice", &format!("volume create {name} --size 1MiB --replicas 1"))
             .expect_code(0);
         let [volume, program, request] = [name; 3].map(str::to_owned);
-        let request = rpc::AttachRequest { volume, program, request, ..Default::default() };
+        let request = rpc::AttachRequest {
+            volume,
+            program,
+            request,
+            reads_snapshots: true,
+            ..Default::default()
+        };
         let attached = meta.attach(request).await.expect("attaches").into_inner().attachment;
         let rpc::Attachment { volume, session, .. } = attached.expect("an attachment");
         Object { name, volume, session }
@@ -395,6 +401,7 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
     let reader = || rpc::AttachRequest {
         volume: READABLE.to_owned(),
         mode: rpc::AttachMode::ReadOnly.into(),
+        reads_snapshots: true,
         ..Default::default()
     };
     let attach = async |channel: Channel, key: &str| {

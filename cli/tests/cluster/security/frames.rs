@@ -120,7 +120,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     let client = |program: &Object, of: &Object| {
         let program = program.name.to_owned();
         let volume = of.volume;
-        Who::Client(rpc::HelloClient { program, volume, ..Default::default() })
+        Who::Client(rpc::HelloClient { program, volume, block_maps: true, ..Default::default() })
     };
     let server = Who::Server(rpc::HelloServer { server: 99, ..Default::default() });
     // The hello, the volume of the requests, and the outcome of a program's request.
@@ -182,10 +182,11 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
                 | Action::CopyUp { .. }
                 | Action::Copy { .. }
         );
+        let client = rpc::HelloClient { volume, session, block_maps: true, ..Default::default() };
         let hello = rpc::Hello {
             version: header::VERSION.into(),
             cluster: objects.cluster.clone(),
-            who: Some(Who::Client(rpc::HelloClient { volume, session, ..Default::default() })),
+            who: Some(Who::Client(client)),
             ..Default::default()
         };
         let program = callers.with_role(Role::Program);

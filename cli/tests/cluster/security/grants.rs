@@ -103,7 +103,8 @@ fn interrupt_rollback(site: &Site, caller: &Caller, program: &str, volume: &str)
         let mut jobs = JobsClient::new(channel);
         let volume = volume.to_owned();
         let program = program.to_owned();
-        let attach = rpc::AttachRequest { volume, program, ..Default::default() };
+        let attach =
+            rpc::AttachRequest { volume, program, reads_snapshots: true, ..Default::default() };
         let attachment = meta.attach(attach).await.expect("attaches").into_inner().attachment;
         let session = attachment.expect("an attachment").session;
         let begin = rpc::BeginJobRequest { session, snapshot: "old".into(), ..Default::default() };

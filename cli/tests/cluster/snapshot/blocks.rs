@@ -1,17 +1,5 @@
 //! Snapshots preserve single blocks, and clones inherit them.
 
-use tidewater_proto::{
-    frame::Frame,
-    geometry::Extent,
-    header::VERSION,
-    ids::{OpId, SessionId},
-    link,
-    peer::{Action, Reply, Request},
-    record::{Route, SegmentRecord, ServerAddress},
-    snapshot::LIVE,
-    tls, transport,
-};
-
 use super::{cost::requests, *};
 
 const CHUNKS: usize = 16;
@@ -128,59 +116,8 @@ fn a_holder_that_was_taken_over_reads_no_stale_inherited_block() {
     }
 }
 
-/// Reads the first segment of a volume or snapshot as a client that knows no inherited map.
-fn read_as_released(cluster: &Cluster, volume: &str, snapshot: u64, extent: Extent) -> Vec<u8> {
-    let shown = ok(cluster, &format!("volume show {volume}"));
-    let attached = ok(cluster, &format!("attach list {volume}"));
-    let volume = shown["id"].as_u64().unwrap();
-    let session = attached["items"][0]["session"].as_u64().unwrap();
-    let request = rpc::ListSegmentsRequest { volume, first: 0, limit: 1, linearizable: true };
-    let listed = cluster.block_on(cluster.control().list_segments(request)).unwrap();
-    let record = SegmentRecord::try_from(&listed.segments[0]).unwrap();
-    let Route { segment, epoch, primary, .. } = Route::from(&record);
-    let server = listed.servers.iter().find(|address| address.server == primary.0).unwrap();
-    let shards = ServerAddress::try_from(server).unwrap().shards;
-    let hello = rpc::Hello {
-        version: VERSION.into(),
-        cluster: cluster
-            .block_on(cluster.control().status(rpc::StatusRequest::default()))
-            .unwrap()
-            .cluster,
-        who: Some(rpc::hello::Who::Client(rpc::HelloClient { volume, ..Default::default() })),
-        ..Default::default()
-    };
-    let action = if snapshot == LIVE {
-        Action::Read { extent }
-    } else {
-        Action::ReadSnapshot { snapshot, extent }
-    };
-    let op = OpId { session: SessionId(session), number: 0 };
-    let request = Request { segment, epoch, token: record.token, op, lowest_open: 0, action };
-    cluster.block_on(async {
-        let address = shards[segment.shard(shards.len())];
-        let (input, output) = transport::connect(address, tls::current().unwrap().as_ref()).await.unwrap();
-        let (mut reader, sender, writer) = link::over(input, output);
-        sender.send(&Frame::Hello(hello));
-        sender.send(&Frame::Request { id: 1, request });
-        let reply = async {
-            reader.next().await.unwrap();
-            reader.next().await.unwrap()
-        };
-        tokio::select! {
-            reply = reply => match reply {
-                Some(Frame::Reply { reply: Reply::Data(data), .. }) if data.verify(extent).is_ok() => data.data.to_vec(),
-                other => panic!("{other:?}"),
-            },
-            ended = writer.run() => panic!("{ended:?}"),
-        }
-    })
-}
-
 #[test]
-fn a_released_client_reads_partly_inherited_chunks() {
-    if reran_on_tls() {
-        return;
-    }
+fn partly_inherited_chunks_read_through_an_unwritten_ancestor() {
     let (cluster, v) = filled(3);
     let c = &cluster;
     let mut middle = v.into_clone(c, "v", "middle");
@@ -188,14 +125,12 @@ fn a_released_client_reads_partly_inherited_chunks() {
     // The snapshot of this clone has no segment.
     let mut clone = middle.into_clone(c, "middle", "unwritten").into_clone(c, "unwritten", "c");
     clone.scatter(c, 3);
-    let snapshot = ok(c, "snapshot create c@s")["items"][0]["id"].as_u64().unwrap();
+    ok(c, "snapshot create c@s");
     let kept = clone.data.clone();
     clone.scatter(c, 2);
-    for (at, len) in [(MIB, MIB), (2 * MIB + BLOCK + 512, 3 * BLOCK)] {
-        let extent = Extent::stored(at as u64, len as u64).unwrap();
-        assert!(read_as_released(c, "c", LIVE, extent) == clone.data[at..][..len], "{extent:?}");
-        assert!(read_as_released(c, "c", snapshot, extent) == kept[at..][..len], "{extent:?}");
-    }
+    clone.check(c, 2 * MIB + BLOCK + 512, 3 * BLOCK);
+    assert_contents(c, "c", &clone.data);
+    assert_contents(c, "c@s", &kept);
 }
 
 #[test]
