@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Builds the `tidewater` binary of a release from git history, once, and prints its path. The default is the first one.
+# Builds the `tidewater` binary of a release from git history, once, and prints its path. The default is the last release.
 # The build is unoptimised, which suits the compatibility tests. With --optimised it suits benchmarks.
 # With --csi, `tidewater-csi` is built into the same directory.
 set -euo pipefail
 
-commit=a992f4f
+commit=ad77266c
 if [[ ${1:-} =~ ^[0-9a-f]{7,40}$ ]]; then
   commit=$1
   shift

@@ -6,7 +6,7 @@
 set -euo pipefail
 
 archive=${1:?path of the archive to write}
-old=$("$(dirname "$0")/build-release.sh")
+old=$("$(dirname "$0")/build-release.sh" a992f4f)
 # shellcheck source=scripts/local-cluster.sh
 . "$(dirname "$0")/local-cluster.sh"
 

@@ -1,4 +1,4 @@
-"""The first released chart, with the binaries of its release."""
+"""The chart and the binaries of the last release."""
 
 import os
 import subprocess
@@ -7,14 +7,14 @@ from pathlib import Path
 import release
 from cluster import ROOT, scratch_directory, script
 
-COMMIT = "ace16241"
-PREVIOUS_IMAGE = "localhost/tidewater:0.1.0"
-PREVIOUS_LEVEL = 2
+COMMIT = "ad77266c"
+PREVIOUS_IMAGE = "localhost/tidewater:0.4.0"
+PREVIOUS_LEVEL = 5
 
 
-def previous_chart() -> Path:
+def released_chart(commit: str) -> Path:
     directory = scratch_directory()
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", f"{COMMIT}:packaging/helm"])
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", f"{commit}:packaging/helm"])
     subprocess.run(["tar", "-xC", directory], input=archive, check=True)
     return directory / "tidewater"
 
@@ -32,4 +32,4 @@ def install_previous_chart() -> None:
     subprocess.check_output([ROOT / "scripts/image.sh", previous_binaries(), archive, PREVIOUS_IMAGE])
     script("import", archive)
     release.destroy()
-    release.install(chart=previous_chart())
+    release.install(chart=released_chart(COMMIT))

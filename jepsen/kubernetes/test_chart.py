@@ -6,7 +6,7 @@ import shutil
 
 import release
 from cluster import API, CommandError, eventually, helm, kubectl, scratch_directory
-from previous import previous_chart
+from previous import released_chart
 from release import SYSTEM, tidewater
 from workspace import TestCase, Writer
 
@@ -129,10 +129,10 @@ class LifeCycle(TestCase):
             with self.subTest(value), self.assertRaisesRegex(CommandError, f"(?s)exited.*{message}"):
                 helm("upgrade", "tidewater", release.CHART, "-n", "tidewater", "--dry-run=server", "--set", value)
 
-    def test_values_of_the_previous_chart_get_the_new_defaults(self):
-        # `helm upgrade --reuse-values` renders this combination.
+    def test_values_of_the_first_chart_get_the_new_defaults(self):
+        # `helm upgrade --reuse-values` carries the values of chart 0.1.0 through every later release.
         reused = shutil.copytree(release.CHART, scratch_directory() / "tidewater")
-        shutil.copy(previous_chart() / "values.yaml", reused)
+        shutil.copy(released_chart("ace16241") / "values.yaml", reused)
         nodes = "--set=cluster.meta.nodes[0].name=node1,cluster.meta.nodes[0].address=10.213.0.11"
         full = helm("template", reused, nodes)
         self.assertEqual(full, helm("template", release.CHART, nodes))
