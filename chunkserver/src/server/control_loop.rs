@@ -2,7 +2,7 @@
 //! and reports. Failed calls are repeated by the next heartbeat, the watch or the shards.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -10,7 +10,6 @@ use std::{
 use futures::StreamExt as _;
 use tidewater_proto::{
     convert::Malformed,
-    feature_level::BASE,
     ids::{SegmentId, ServerId, VolumeId},
     meta_client::{MetaCode, MetaError},
     reason::Reason,
@@ -60,8 +59,6 @@ struct Peers {
     servers: Vec<rpc::ServerAddress>,
     /// The version of the weights and SLOs that all shards have received.
     shares_version: u64,
-    /// The feature level that all shards have received; `None` while some have not.
-    feature_level: Option<u32>,
     /// Some shard may hold an order for its background work.
     has_background_order: bool,
     /// Some shard may hold an order to verify a migration.
@@ -108,7 +105,6 @@ impl ControlLoop {
         stop: impl Future<Output = ()>,
     ) -> Result<(), ServerError> {
         let leaving = CancellationToken::new();
-        let level = Cell::new(BASE);
         let (telemetry, orders) = tokio::sync::watch::channel(rpc::TelemetryOrder::default());
         let prober = Prober::new(self.registration.cluster.clone());
         let leave = async {
@@ -118,14 +114,14 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            result = self.heartbeats(&leaving, &level, &telemetry, &prober) => result,
+            result = self.heartbeats(&leaving, &telemetry, &prober) => result,
             () = prober.run() => Ok(()),
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
             () = self.keys.follow(self.control()) => Ok(()),
             () = self.revision.persist() => Ok(()),
-            () = super::tiering::relay(self, &level) => Ok(()),
-            result = self.carry_reports(reports, &level) => result,
+            () = super::tiering::relay(self) => Ok(()),
+            result = self.carry_reports(reports) => result,
             () = leave => Ok(()),
         }
     }
@@ -139,7 +135,6 @@ impl ControlLoop {
     async fn heartbeats(
         &self,
         leaving: &CancellationToken,
-        level: &Cell<u32>,
         telemetry: &tokio::sync::watch::Sender<rpc::TelemetryOrder>,
         prober: &Prober,
     ) -> Result<(), ServerError> {
@@ -171,7 +166,6 @@ impl ControlLoop {
                 Ok(reply) if leaving && reply.may_leave => return Ok(()),
                 Ok(reply) => {
                     answered = Instant::now();
-                    level.set(reply.feature_level);
                     self.keys.observe(reply.keys_version);
                     self.revision.observe(reply.revision);
                     telemetry.send_replace(reply.telemetry.clone().unwrap_or_default());
@@ -214,11 +208,6 @@ impl ControlLoop {
         }
         if !reply.register {
             self.stats.store.watched.set_pause_limit(Duration::from_millis(reply.pause_limit_ms));
-        }
-        let level = reply.feature_level;
-        if !reply.register && known.feature_level != Some(level) {
-            let send = |shard: &Commands| shard.try_send(ShardCommand::FeatureLevel(level));
-            known.feature_level = self.shards.iter().try_for_each(send).ok().map(|()| level);
         }
         if reply.register {
             match self.register_again(&known.servers).await {
@@ -341,7 +330,6 @@ impl ControlLoop {
     async fn carry_reports(
         &self,
         reports: &mut mpsc::Receiver<ShardReport>,
-        level: &Cell<u32>,
     ) -> Result<(), ServerError> {
         let mut together = Vec::new();
         let mut deleted = Vec::new();
@@ -370,7 +358,7 @@ impl ControlLoop {
                 self.report_snapshots(batch.snapshots),
                 self.report_active(batch.active),
                 self.report_deleted(&deleted),
-                self.propose(batch.proposals, level.get())
+                self.propose(batch.proposals)
             );
             if signalled {
                 deleted.clear();
@@ -422,8 +410,8 @@ impl ControlLoop {
         }
     }
 
-    async fn propose(&self, proposals: Vec<rpc::ChangeSetRequest>, level: u32) {
-        if level == BASE || proposals.len() == 1 {
+    async fn propose(&self, proposals: Vec<rpc::ChangeSetRequest>) {
+        if proposals.len() == 1 {
             return self.propose_each(proposals).await;
         }
         let calls = proposals.chunks(CHANGES_PER_CALL).map(|changes| self.propose_batch(changes));

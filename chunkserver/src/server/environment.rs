@@ -5,6 +5,7 @@ use std::{rc::Rc, time::Duration};
 
 use futures::future::LocalBoxFuture;
 use tidewater_proto::{
+    feature_level::OLDEST,
     ids::RunId,
     lineage::recorded_run,
     meta_client::{CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
@@ -31,6 +32,8 @@ pub(super) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
 
 /// The calls that a chunkserver makes to the metadata cluster; as in `proto/proto/tidewater.proto`.
 pub(super) trait Control {
+    /// Returns the status of a node that is the leader, or that has applied the oldest supported feature level.
+    fn status(&self) -> Answer<'_, rpc::StatusReply>;
     /// Registers this run of the server process.
     fn register(&self, request: rpc::RegisterServerRequest)
     -> Answer<'_, rpc::RegisterServerReply>;
@@ -44,18 +47,18 @@ pub(super) trait Control {
     fn report_deleted(&self, request: rpc::ReportDeletedRequest) -> Answer<'_, rpc::Empty>;
     /// Proposes a replica set change.
     fn change_set(&self, request: rpc::ChangeSetRequest) -> Answer<'_, rpc::ChangeSetReply>;
-    /// Proposes several replica set changes. Requires feature level 1.
+    /// Proposes several replica set changes.
     fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply>;
-    /// Sends a telemetry report. Requires feature level 1.
+    /// Sends a telemetry report.
     fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
-    /// Reports cuts and version tables. Requires feature level 1.
+    /// Reports cuts and version tables.
     fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty>;
-    /// Reports on bases and fragments. Requires feature level 1.
+    /// Reports on bases and fragments.
     fn report_coding(
         &self,
         request: rpc::ReportCodingRequest,
     ) -> Answer<'_, rpc::ReportCodingReply>;
-    /// Reports heat and tier usage, and returns the tiering rules. Requires feature level 1.
+    /// Reports heat and tier usage, and returns the tiering rules.
     fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders>;
     /// Fetches the key slots that this server lacks.
     fn sync_keys(&self, request: rpc::SyncKeysRequest) -> Answer<'_, rpc::SyncKeysReply>;
@@ -89,6 +92,21 @@ macro_rules! service_calls {
 }
 
 impl Control for MetaClient {
+    fn status(&self) -> Answer<'_, rpc::StatusReply> {
+        Box::pin(self.call(CALL, |mut meta| async move {
+            let reply = meta.status(rpc::StatusRequest::default()).await?;
+            let rpc::StatusReply { node, leader, feature_level, .. } = *reply.get_ref();
+            // Every node answers from its own state, and a follower may be cut off. The error makes the client try the
+            // next node.
+            if feature_level < OLDEST && leader != Some(node) {
+                return Err(tonic::Status::unavailable(format!(
+                    "meta node m{node} is not the leader, and is at feature level {feature_level}"
+                )));
+            }
+            Ok(reply)
+        }))
+    }
+
     fn register(
         &self,
         request: rpc::RegisterServerRequest,

@@ -4,6 +4,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `runs` | the list of runs, which exposes an older copy of the directory |
+//! | `cluster_level` | the wait for the cluster's feature level, before a directory is created or converted |
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
@@ -16,6 +17,7 @@
 //! | `watch` | converting watch updates to shard commands (pure) |
 //! | `reports` | converting shard reports to RPC requests (pure) |
 
+mod cluster_level;
 mod control_loop;
 mod environment;
 mod heartbeat;
@@ -94,6 +96,16 @@ pub enum ServerError {
     /// The metadata cluster refused the registration.
     #[error("registration refused")]
     Register(#[source] MetaError),
+    /// The meta nodes belong to another cluster than the data directory, which has not been converted.
+    #[error(
+        "the data directory belongs to cluster {own}, but the meta nodes serve cluster {found}"
+    )]
+    OtherCluster {
+        /// The directory's cluster.
+        own: String,
+        /// The cluster that answered.
+        found: String,
+    },
     /// A thread cannot be started.
     #[error("cannot start a shard thread")]
     Thread(#[source] io::Error),
@@ -157,7 +169,7 @@ impl ServerMetrics {
         self.shards.iter().map(|shard| shard.destage_requests.finished()).min().unwrap_or(0)
     }
 
-    /// Returns the latest summary of heat and tier moves. It is empty at feature level 0.
+    /// Returns the latest summary of heat and tier moves.
     #[must_use]
     pub fn tiering(&self) -> rpc::TierReport {
         self.tiering.get()
@@ -253,6 +265,10 @@ async fn start(
     threads: &mut Vec<Thread>,
 ) -> Result<(ControlLoop, mpsc::Receiver<ShardReport>), ServerError> {
     let listeners = bind(&config.shard_listen)?;
+    if !store::is_current_format(&config.store.dir) {
+        let cluster = directory.identity.member.as_ref().map(|member| member.cluster.as_str());
+        cluster_level::await_oldest(&*environment.control, cluster).await?;
+    }
     let mut registration = registration(&config, directory, &environment, &listeners);
     // Only a new server registers before opening the store, to get its id. Others register last, when they
     // are ready to serve.
@@ -375,7 +391,7 @@ fn start_access(
     server: ServerId,
     shutdown: &CancellationToken,
 ) -> Result<Access, MetaError> {
-    let access = Access::new(tls::current()?, &config.meta);
+    let access = Access::new(tls::current()?);
     if let Some(credentials) = &access.credentials {
         credentials.add_user(server.to_string());
         credentials.cache_in(&config.store.dir);

@@ -1,13 +1,11 @@
 //! Sends the shards' heat summaries to the metadata cluster, fits the classes, and passes the rules to the shards.
 
 use std::{
-    cell::Cell,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use tidewater_proto::{
-    feature_level::BASE,
     rpc,
     tiering::{TIERS, sum_cells, sum_volumes},
 };
@@ -50,15 +48,12 @@ impl LatestReport {
 }
 
 /// Never returns. While the metadata cluster is unreachable, the shards keep their last rules.
-pub(super) async fn relay(server: &ControlLoop, level: &Cell<u32>) {
+pub(super) async fn relay(server: &ControlLoop) {
     let mut pause = HEARTBEAT;
     let mut reported_at = Instant::now();
     let mut maps = Vec::new();
     loop {
         sleep(pause).await;
-        if level.get() == BASE {
-            continue;
-        }
         let Some(summaries) = server.ask(ShardCommand::TierReport).await else { continue };
         let mut report = merge(server, &summaries);
         server.tiering.replace(&mut report, reported_at.elapsed());

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{
     entry::{Change, Payload},
-    feature_level::RELEASE_0_4,
     geometry::{CHUNK_BYTES, Extent, PAYLOAD_BYTES_MAX},
     ids::ReplicaId,
     peer::Room,
@@ -81,8 +80,8 @@ impl Space {
         self.low = slack(1) + windows;
         // Destaging works with fewer spare slots by committing more often, so metadata may take half of them, and
         // another quarter while in flight.
-        (self.reserve_end, self.slack) =
-            if budget.has_reserve { (slack(2), slack(4)) } else { (self.low, slack(1)) };
+        self.reserve_end = slack(2);
+        self.slack = slack(4);
         self.plenty = self.low + copies * segment_chunks;
         self.ample = self.low + (capacity / AMPLE_SHARE).max(WINDOW_MAX);
         self.window = window as u32;
@@ -126,10 +125,10 @@ impl Space {
         }
     }
 
-    /// The [room for clients](Self::client_room), marked if it is ample and every server understands the mark.
-    pub(super) fn announcement(&self, feature_level: u32) -> Room {
+    /// The [room for clients](Self::client_room), marked if it is ample.
+    pub(super) fn announcement(&self) -> Room {
         let room = self.client_room();
-        let is_ample = feature_level >= RELEASE_0_4 && !room.is_low() && self.left() >= self.ample;
+        let is_ample = !room.is_low() && self.left() >= self.ample;
         if is_ample { room::ample(room) } else { room }
     }
 
@@ -189,22 +188,21 @@ mod tests {
         assert_eq!(room(16_384), (Room::ANY, false));
         assert_eq!(room(10_000), (Room(16), false));
         assert_eq!(room(256 + 160), (Room::NONE, false));
-        assert_eq!(room(256), (Room::NONE, true));
+        assert_eq!(room(64), (Room::NONE, true));
         assert_eq!(room(256 + 161), (Room(16), false));
     }
 
     #[test]
     fn the_metadata_reserve_opens_when_data_is_refused_and_closes_before_entries_are_dropped() {
         let mut space = Space::default();
-        let mut room = |free, has_reserve| {
-            space.look(Budget { has_reserve, ..look(free) }, 1_024, BTreeSet::new());
+        let mut room = |free| {
+            space.look(look(free), 1_024, BTreeSet::new());
             (space.client_room(), space.is_full())
         };
-        assert_eq!(room(256 + 161, true), (Room(16), false));
-        assert_eq!(room(256 + 160, false), (Room::NONE, false));
-        assert_eq!(room(256 + 160, true), (Room::RESERVE, false));
-        assert_eq!(room(128, true), (Room::NONE, false));
-        assert_eq!(room(64, true), (Room::NONE, true));
+        assert_eq!(room(256 + 161), (Room(16), false));
+        assert_eq!(room(256 + 160), (Room::RESERVE, false));
+        assert_eq!(room(128), (Room::NONE, false));
+        assert_eq!(room(64), (Room::NONE, true));
     }
 
     /// INV-BOUND: when space runs low, all permitted in-flight writes fit without using the destage reserve.
@@ -221,23 +219,22 @@ mod tests {
                     space.look(at(free), 1_024, BTreeSet::new());
                 }
                 let under_way = copies * u64::from(space.window);
-                let fits = free >= under_way + space.slack || free == share;
+                let fits = free >= under_way + spare_chunks(share) || free == share;
                 assert!(fits, "{share} {copies}: {space:?}");
             }
         }
     }
 
     #[test]
-    fn room_is_ample_only_well_above_the_reserve_and_from_level_5() {
+    fn room_is_ample_only_well_above_the_reserve() {
         let mut space = Space::default();
-        let mut is_ample = |free, level| {
+        let mut is_ample = |free| {
             space.look(look(free), 1_024, BTreeSet::new());
-            room::is_ample(space.announcement(level))
+            room::is_ample(space.announcement())
         };
-        assert!(is_ample(16_384, RELEASE_0_4));
-        assert!(!is_ample(16_384, RELEASE_0_4 - 1));
-        assert!(is_ample(256 + 160 + 1_024, RELEASE_0_4));
-        assert!(!is_ample(256 + 160 + 1_023, RELEASE_0_4));
+        assert!(is_ample(16_384));
+        assert!(is_ample(256 + 160 + 1_024));
+        assert!(!is_ample(256 + 160 + 1_023));
     }
 
     #[test]

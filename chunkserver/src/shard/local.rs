@@ -18,6 +18,10 @@ use crate::{
 /// Maximum length of a client's program name, which is used as a metric label.
 const PROGRAM_BYTES_MAX: usize = 256;
 
+/// The refusal of a client that lacks `block_maps`. It would misread the partly inherited chunks of clones.
+pub(super) const CLIENT_TOO_OLD: &str = "the client is older than release 0.4.0: upgrade it to this release; \
+    a cluster older than 0.4.0 upgrades with all its processes stopped";
+
 /// The part of a shard that every feature may read and none may change.
 pub(super) struct Local {
     pub(super) index: usize,
@@ -26,8 +30,6 @@ pub(super) struct Local {
     pub(super) run: RunId,
     pub(super) timing: Timing,
     pub(super) segment_bytes: u64,
-    /// Limits the frames and formats in use. It is 0 until a heartbeat reply raises it.
-    pub(super) feature_level: u32,
     pub(super) clock: Box<dyn Clock>,
     pub(super) counters: Arc<ShardCounters>,
     pub(super) turn: Rc<Notify>,
@@ -76,6 +78,11 @@ impl Local {
         };
         if hello.version == 0 || !named {
             return Some("malformed hello");
+        }
+        if let Some(rpc::hello::Who::Client(who)) = &hello.who
+            && !who.block_maps
+        {
+            return Some(CLIENT_TOO_OLD);
         }
         // A peer may be dialling the previous owner of this address. That must not supersede its real
         // connection to this server.

@@ -7,7 +7,6 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
     entry::Payload,
-    feature_level::RELEASE_0_4,
     geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, SegmentId},
     inherited::BlockSet,
@@ -44,8 +43,7 @@ impl Shard {
             && asked.known.len() <= KNOWN_DEVICES_MAX
             && asked.chunks.len() <= CHUNKS_MAX
             && asked.chunks.iter().all(|&chunk| u64::from(chunk) < chunks);
-        // A primary of an earlier release would not wait for the lease of its predecessor.
-        if !is_valid || self.local.feature_level < RELEASE_0_4 {
+        if !is_valid {
             return Err(Refusal::Invalid);
         }
         let has_device = devices.iter().any(Device::allows_direct_reads);

@@ -24,7 +24,6 @@
 //! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
 //! | `locations` | leases and locations for clients that read a local replica directly |
-//! | `compat` | reads of partly inherited chunks for clients of earlier releases |
 //! | `tiering` | chunk heat and moves between devices |
 //! | `stream` | compression and deduplication of transferred chunks |
 //! | `coder` | the worker that computes for `fragments` and `stream` |
@@ -39,7 +38,6 @@ mod background;
 mod capacity;
 mod channels;
 mod coder;
-mod compat;
 mod destage_requests;
 mod effects;
 mod erasure;
@@ -154,8 +152,6 @@ pub enum ShardCommand {
     Sample(Vec<VolumeId>, oneshot::Sender<ShardSample>),
     /// Stops counting until the next sample.
     StopSampling,
-    /// Sets the [feature level](tidewater_proto::feature_level) that the shard may use.
-    FeatureLevel(u32),
     /// The migration verifications that this server should be running. Any other one is cancelled.
     Verify(Vec<rpc::VerifyOrder>),
     /// Replaces the forecast troughs and the urgency of migrations.
@@ -483,7 +479,6 @@ impl Shard {
                 run,
                 timing,
                 segment_bytes,
-                feature_level: 0,
                 clock,
                 counters,
                 turn: Rc::default(),

@@ -179,10 +179,6 @@ impl Shard {
             ShardCommand::Servers(servers) => {
                 self.peers.learn_servers(servers, &self.replicas, self.local.server);
             }
-            ShardCommand::FeatureLevel(level) => {
-                self.local.feature_level = level;
-                self.store.set_feature_level(level);
-            }
             ShardCommand::Verify(orders) => self.with_verifier(|v, cx| v.order(cx, orders)),
             ShardCommand::Background(order) => self.pace.order(self.local.now(), &order),
             ShardCommand::Sample(watched, answer) => {
@@ -481,7 +477,7 @@ impl Shard {
 
     /// Queues the new-chunk allowance for all replicas if it has changed.
     pub(super) fn announce_room(&mut self) {
-        let room = self.space.announcement(self.local.feature_level);
+        let room = self.space.announcement();
         if std::mem::replace(&mut self.announced_room, room) == room {
             return;
         }

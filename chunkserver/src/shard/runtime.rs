@@ -32,7 +32,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{
     Client, CodingBudget, Lane, Outlet, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts,
     ShardReport, StreamHub,
-    compat::ReleasedClient,
     net::{
         access::{Access, Permit},
         links,
@@ -271,23 +270,14 @@ async fn serve(
             match hello.who.zip(permit.ok()) {
                 _ if refused.is_some() => Ok(()),
                 Some((rpc::hello::Who::Client(who), permit)) => {
-                    let released = (!who.block_maps).then(|| {
-                        let meta = Arc::clone(&access.meta);
-                        let sender = sender.clone();
-                        Rc::new(ReleasedClient::new(&shard.borrow(), meta, who.clone(), sender))
-                    });
-                    let outlet: Rc<dyn Outlet> = match &released {
-                        Some(released) => Rc::<ReleasedClient>::clone(released),
-                        None => Rc::new(sender.clone()),
-                    };
+                    let outlet: Rc<dyn Outlet> = Rc::new(sender.clone());
                     let name = match &caller {
                         Caller::Certified(identity) => identity.to_string(),
                         _ => String::new(),
                     };
                     let client = shard.borrow_mut().named_client_connected(name, &who, outlet);
                     served.borrow_mut().take(VolumeId(who.volume), 1);
-                    let ended =
-                        clients(shard, &mut reader, &sender, (&client, released), permit).await;
+                    let ended = clients(shard, &mut reader, &sender, &client, permit).await;
                     served.borrow_mut().release(VolumeId(who.volume), 1);
                     shard.borrow_mut().client_gone(&client);
                     ended
@@ -313,7 +303,7 @@ async fn clients(
     shard: &Rc<RefCell<Shard>>,
     reader: &mut FrameReader,
     sender: &FrameSender,
-    (client, released): (&Client, Option<Rc<ReleasedClient>>),
+    client: &Client,
     mut permit: Permit,
 ) -> Result<(), LinkError> {
     let progress = |received, is_first| {
@@ -337,9 +327,6 @@ async fn clients(
                 sender
                     .send(&Frame::Reply { id: HELD_NOTICE, reply: Reply::Refused(Refusal::Busy) });
             }
-        }
-        if let Some(released) = &released {
-            released.observe(&shard.borrow(), &frame);
         }
         if !shard.borrow_mut().client_frame(client, frame) {
             return Ok(());

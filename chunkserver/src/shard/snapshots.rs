@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
     entry::{Change, Payload},
-    feature_level::{RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING},
     geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{Epoch, OpId, ReplicaId, SegmentId},
     inherited::{BlockSet, InheritedMap},
@@ -106,8 +105,6 @@ enum Purpose {
     Step(Step),
     /// A read on behalf of this client request.
     Client(Probe, Queued),
-    /// A write in place of this client request.
-    Substitute(Step, RequestId),
 }
 
 /// A shard's snapshot state.
@@ -427,10 +424,8 @@ impl Snapshots {
     /// read in one turn share their entries.
     fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
         let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
-        match &purpose {
-            Purpose::Step(_) => self.steps.release(segment, id),
-            Purpose::Substitute(_, id) => cx.events.reply(*id, reply.clone()),
-            Purpose::Client(..) => {}
+        if let Purpose::Step(_) = purpose {
+            self.steps.release(segment, id);
         }
         let is_current = self.kept.get(&segment).is_some_and(|kept| kept.term == term);
         let replica = cx.term_of(segment).filter(|(_, current)| is_current && *current == term);
@@ -445,7 +440,7 @@ impl Snapshots {
         };
         let now = cx.local.now();
         match purpose {
-            Purpose::Step(step) | Purpose::Substitute(step, _) => {
+            Purpose::Step(step) => {
                 if let Some(record) = cx.replicas.records.get(&segment) {
                     kept.state.configure(now, record);
                 }
@@ -457,7 +452,6 @@ impl Snapshots {
             Purpose::Client(probe, (id, request)) => {
                 kept.probes = kept.probes.saturating_sub(1);
                 let verdict = self.with_state(cx, replica, &mut kept, |state, context| {
-                    context.has_block_maps = id.has(Mark::BlockMaps);
                     state.probed(&request.action, probe, reply, context)
                 });
                 if verdict == GateDecision::Wait {
@@ -575,10 +569,8 @@ impl Snapshots {
         {
             return self.execute(cx, replica, kept, (id, request), GateDecision::Wait);
         }
-        let verdict = self.with_state(cx, replica, kept, |state, context| {
-            context.has_block_maps = id.has(Mark::BlockMaps);
-            state.judge(&request.action, context)
-        });
+        let verdict = self
+            .with_state(cx, replica, kept, |state, context| state.judge(&request.action, context));
         // Backups and copy-ups read whole chunks once, and must not displace anything from a fast tier.
         if let GateDecision::Probe(Probe::Snapshot(_), Action::Read { extent }) = &verdict
             && matches!(request.action, Action::ReadSnapshot { extent, .. } if extent.len() < CHUNK_BYTES)
@@ -618,14 +610,6 @@ impl Snapshots {
                 kept.probes += 1;
                 self.submit(cx, replica, kept, Purpose::Client(probe, (id, request)), action);
             }
-            GateDecision::Substitute(step, action) => {
-                if step == Step::Clear {
-                    cx.events.push(ShardEvent::RefuseUnsequenced(replica));
-                }
-                let purpose = Purpose::Substitute(step, id);
-                let id = self.start_request(request.segment, kept.term, purpose);
-                cx.events.pass(replica, id, Request { action, ..request });
-            }
         }
     }
 
@@ -646,11 +630,6 @@ impl Snapshots {
             may_prune: false,
             has_room: cx.backpressure().room(),
             may_prepare: PREPARING.admits(&self.preparations, kept.claimant, 1),
-            may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
-            // A restarted shard is at level 0 until its first heartbeat.
-            may_use_blocks: cx.local.feature_level >= RELEASE_0_3
-                || stored.inherited().is_installed(),
-            may_copy: cx.local.feature_level >= RELEASE_0_4,
             ..snapshot::Context::new(&stored, budget)
         };
         let result = call(&mut kept.state, &mut context);

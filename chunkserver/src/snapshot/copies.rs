@@ -1,8 +1,8 @@
 //! Preserves whole chunks as versions.
 //!
-//! From feature level 5, one entry without payload makes each replica copy the chunk. The table's record and the client's
-//! change follow as soon as their predecessor is sequenced, because a replica moves no data only if it destages the copy
-//! together with the overwrite. Otherwise the primary reads the chunk, writes it, and waits for the record to commit.
+//! One entry without payload makes each replica copy the chunk. The table's record and the client's change follow as soon
+//! as their predecessor is sequenced, because a replica moves no data only if it destages the copy together with the
+//! overwrite. If the replica refuses that entry, the primary reads the chunk, writes it, and waits for the record to commit.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeSet;
@@ -65,12 +65,6 @@ impl ChunkCopies {
     pub(super) fn queue(&mut self, job: Job) {
         self.begin(job.chunk);
         self.queued.push((job, Method::CopyEntry));
-    }
-
-    /// Starts a copy through the primary's memory.
-    pub(super) fn start_read(&mut self, job: Job, context: &mut Context<'_>) {
-        self.begin(job.chunk);
-        job.submit_read(context);
     }
 
     pub(super) fn advance(&mut self, now: Time, area: &mut Area, context: &mut Context<'_>) {

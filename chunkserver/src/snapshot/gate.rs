@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, BLOCKS, Context, Probe, Step, Stored,
+    Area, BLOCKS, Context, Probe, Stored,
     blocks::{Blocks, Need, Overwrite},
     chunks_extent,
     copies::{ChunkCopies, Job},
@@ -34,9 +34,6 @@ pub(crate) enum GateDecision {
     Answer(Reply),
     /// Submit this action instead, and pass its reply to [`probed`](super::SegmentSnapshots::probed).
     Probe(Probe, Action<Payload>),
-    /// Give this action to the replica now, under the request's operation id and token. Its reply goes both to the
-    /// client and to [`done`](super::SegmentSnapshots::done).
-    Substitute(Step, Action<Payload>),
 }
 
 pub(super) fn refuse(refusal: Refusal) -> GateDecision {
@@ -90,47 +87,16 @@ impl Gate<'_> {
         context: &mut Context<'_>,
     ) -> GateDecision {
         let map = context.stored.inherited();
-        let compares = matches!(action, Action::Compare { .. });
-        if !map.is_installed() && context.has_block_maps && context.may_use_blocks {
+        if !map.is_installed() {
             return self.inheritance.await_map(self.area);
         }
-        let is_whole = extent.whole_chunks() == extent.chunks() && !compares;
-        if !(is_whole || map.is_installed() && context.has_block_maps) {
-            return GateDecision::Answer(Reply::Inherited);
-        }
-        if !map.is_installed() {
-            let data = if let Action::Write { data, .. } = action { Some(data) } else { None };
-            return self.judge_replacement(extent, data, context);
-        }
+        let compares = matches!(action, Action::Compare { .. });
         // Only the client can read the parent, which a comparison or a partly changed block needs.
         let is_inherited = |block: u32| map.blocks(block / BLOCKS).contains(block % BLOCKS);
         if compares || extent.edge_blocks().any(is_inherited) {
             return GateDecision::Answer(Reply::InheritedEdges);
         }
         self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
-    }
-
-    /// Judges a write of `data`, or a zeroing, of whole chunks in a clone without an inherited map.
-    fn judge_replacement(
-        &mut self,
-        extent: Extent,
-        data: Option<&Payload>,
-        context: &mut Context<'_>,
-    ) -> GateDecision {
-        if !context.may_replace {
-            return GateDecision::Answer(Reply::Inherited);
-        }
-        if let Some(refusal) = self.area.failures.of_table() {
-            return refuse(refusal);
-        }
-        match self.preserve_shared(extent, true, context) {
-            // A substitute bypasses the shard's admission control.
-            GateDecision::Pass if !context.has_room => GateDecision::Wait,
-            GateDecision::Pass => {
-                self.whole_chunks.replace(extent, data, &mut self.area.store, context)
-            }
-            other => other,
-        }
     }
 
     /// A copy-up leaves the contents as they were, so no snapshot needs them preserved.
@@ -143,7 +109,7 @@ impl Gate<'_> {
         let chunk = extent.chunks().start;
         let map = context.stored.inherited();
         let is_whole = extent == chunks_extent(chunk, 1);
-        let is_range = is_whole || context.has_block_maps && extent.edge_blocks().count() == 0;
+        let is_range = extent.edge_blocks().count() == 0;
         if extent.chunks().len() > 1 || !is_range && !is_zero(data) {
             return refuse(Refusal::Invalid);
         }
@@ -163,11 +129,8 @@ impl Gate<'_> {
         }
         if !map.is_installed() {
             // Copy-ups of whole chunks must not starve a request that waits for the map.
-            if self.inheritance.wants_map() || is_range && !is_whole && context.may_use_blocks {
+            if self.inheritance.wants_map() || is_range && !is_whole {
                 return self.inheritance.await_map(self.area);
-            }
-            if is_range && !is_whole {
-                return refuse(Refusal::Busy);
             }
             let may_write = self.may_start(context) && self.is_below_copy_limit();
             self.whole_chunks.copy_up(chunk, data, may_write, &mut self.area.store, context);
@@ -234,7 +197,7 @@ impl Gate<'_> {
             // A version cannot record which of its blocks are inherited, so the client copies them up.
             Need::Version if !inherited.is_empty() => GateDecision::Answer(Reply::Inherited),
             Need::Version => {
-                self.start_copy(chunk, context);
+                self.start_copy(chunk);
                 GateDecision::Wait
             }
             Need::Refusal(refusal) => refuse(refusal),
@@ -272,15 +235,10 @@ impl Gate<'_> {
         true
     }
 
-    fn start_copy(&mut self, chunk: u32, context: &mut Context<'_>) {
+    fn start_copy(&mut self, chunk: u32) {
         let upto = self.table().newest().expect("a snapshot shares the chunk");
-        if !self.is_below_copy_limit() {
-            return;
-        }
-        if context.may_copy {
+        if self.is_below_copy_limit() {
             self.copies.queue(Job { chunk, upto });
-        } else if self.may_start(context) {
-            self.copies.start_read(Job { chunk, upto }, context);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Changes to the inherited blocks of a clone, from feature level 4.
+//! Changes to the inherited blocks of a clone.
 //!
 //! The replica's inherited map is derived from its log, so a write of whole blocks takes them over in its own entry.
 //! Only a block that changes in part must be copied up first.

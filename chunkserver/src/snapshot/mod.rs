@@ -111,11 +111,7 @@ pub(crate) enum Step {
     Fill { chunk: u32, blocks: u32 },
     /// Writes a clone's inherited contents to the chunk itself.
     CopyUp { chunk: u32 },
-    /// Writes a client's data over an inherited chunk.
-    Overwrite { chunk: u32 },
-    /// Writes the header that commits a client's zeroing of inherited chunks.
-    Clear,
-    /// Zeroes the cleared chunks that the clone had stored.
+    /// Zeroes the chunks that a predecessor's clear has left stored.
     Zero,
 }
 
@@ -161,14 +157,6 @@ pub(crate) struct Context<'a> {
     pub(crate) has_room: bool,
     /// The shard allows another segment to prepare a cut.
     pub(crate) may_prepare: bool,
-    /// The feature level allows the table formats that replacing an inherited chunk needs.
-    pub(crate) may_replace: bool,
-    /// The feature level allows the block index and the inherited map.
-    pub(crate) may_use_blocks: bool,
-    /// The feature level allows [`Action::Copy`].
-    pub(crate) may_copy: bool,
-    /// The client whose request is being judged has announced `block_maps`.
-    pub(crate) has_block_maps: bool,
     /// Chunks with which the replica must replace its inherited map, before the next call.
     pub(crate) inherit: Option<ChunkSet>,
     /// Requests to submit to the replica. Each reply goes to [`SegmentSnapshots::done`].
@@ -187,10 +175,6 @@ impl<'a> Context<'a> {
             work: 0,
             has_room: true,
             may_prepare: true,
-            may_replace: true,
-            may_use_blocks: true,
-            may_copy: true,
-            has_block_maps: true,
             inherit: None,
             requests: Vec::new(),
             report: None,

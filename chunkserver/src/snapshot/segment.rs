@@ -91,7 +91,7 @@ impl SegmentSnapshots {
             self.copies.advance(now, &mut self.area, context);
             self.blocks.advance(now, &mut self.area, context);
             // The round and the sweep come last, so that they include the edits and the garbage of this call.
-            if self.area.store.is_round_due() && !self.whole_chunks.take_round_claim() {
+            if self.area.store.is_round_due() {
                 self.area.store.start_round(context);
             }
             self.area.allocator.start_sweep(self.area.store.table(), context);
@@ -159,7 +159,7 @@ impl SegmentSnapshots {
                 self.view().judge_snapshot_read(snapshot, extent, context.stored)
             }
             (&Action::MapSnapshot { snapshot, since, extent }, _) => {
-                self.view().judge_map(snapshot, since, extent, context)
+                self.view().judge_map(snapshot, since, extent)
             }
         }
     }
@@ -255,14 +255,6 @@ impl SegmentSnapshots {
                 if !is_done {
                     area.failures.fail_chunk(now, chunk, reply);
                 }
-            }
-            // The client gets this reply too, and handles a refusal itself.
-            Step::Overwrite { chunk } => self.whole_chunks.written(chunk, is_done, &mut area.store),
-            Step::Clear => {
-                if is_done {
-                    self.whole_chunks.cleared(&mut area.store);
-                }
-                self.table_written(now, Step::Save, reply, context);
             }
             Step::Zero => self.whole_chunks.zeroed(now, &reply, area),
         }

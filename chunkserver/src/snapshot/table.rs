@@ -248,26 +248,6 @@ impl Table {
         self.zeroing.clone()
     }
 
-    /// Stops inheriting `chunks`, and schedules them for zeroing unless all were inherited. Does not mark the
-    /// header for saving: the caller writes [`cleared_header`](Self::cleared_header) first.
-    pub(super) fn clear(&mut self, chunks: Range<u32>) {
-        if chunks.clone().any(|chunk| !self.inherits(chunk)) {
-            self.zeroing = chunks.clone();
-        }
-        self.own.extend(chunks);
-    }
-
-    /// The header as it will be after [`clear`](Self::clear).
-    pub(super) fn cleared_header(&self, chunks: Range<u32>) -> Vec<u8> {
-        let snapshots = self.snapshots.clone();
-        let own = self.own.clone();
-        let origin = self.origin;
-        let block_index = self.block_index;
-        let mut header = Self { snapshots, origin, block_index, own, ..Self::default() };
-        header.clear(chunks);
-        header.encode_block(0)
-    }
-
     pub(super) fn end_zeroing(&mut self) {
         self.zeroing = 0..0;
         self.touch_header();

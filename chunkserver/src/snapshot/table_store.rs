@@ -1,7 +1,7 @@
 //! Loads the version table, and saves its edits in rounds.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use tidewater_proto::{
     entry::Payload,
@@ -276,26 +276,6 @@ impl TableStore {
             }
         }
         self.round = Some(round);
-    }
-
-    /// Starts a round whose header clears `chunks`, and returns that header for submission as the client's request. The
-    /// table changes only in [`cleared`](Self::cleared), because the replica may refuse the client.
-    pub(super) fn start_clear(
-        &mut self,
-        chunks: Range<u32>,
-        context: &mut Context<'_>,
-    ) -> Action<Payload> {
-        self.edit(Edit::Chunk(chunks.start)).touch_header();
-        let round = self.next_round();
-        for &block in round.blocks.range(1..) {
-            context.submit(Step::Save, block_write(block, self.table.encode_block(block)));
-        }
-        self.round = Some(round);
-        block_write(0, self.table.cleared_header(chunks))
-    }
-
-    pub(super) fn cleared(&mut self, chunks: Range<u32>) {
-        self.table.clear(chunks);
     }
 
     fn next_round(&mut self) -> Round {

@@ -112,7 +112,7 @@ impl View<'_> {
                 self.check_usage(extent).unwrap_or_else(|| self.usage(snapshot, extent, stored))
             }
             (&Action::MapSnapshot { snapshot, since, extent }, ..) => {
-                let verdict = self.check_map(snapshot, since, extent, context);
+                let verdict = self.check_map(snapshot, since, extent);
                 verdict.unwrap_or_else(|| {
                     GateDecision::Answer(self.map(snapshot, since, extent, context))
                 })
@@ -344,10 +344,9 @@ impl View<'_> {
         snapshot: u64,
         since: Option<u64>,
         extent: Extent,
-        context: &Context<'_>,
     ) -> GateDecision {
         let leases = (snapshot, since) == (LIVE, Some(INHERITED));
-        self.check_map(snapshot, since, extent, context)
+        self.check_map(snapshot, since, extent)
             .unwrap_or_else(|| barrier(if leases { Probe::Lease } else { Probe::Barrier }, extent))
     }
 
@@ -357,12 +356,7 @@ impl View<'_> {
         snapshot: u64,
         since: Option<u64>,
         extent: Extent,
-        context: &Context<'_>,
     ) -> Option<GateDecision> {
-        // An older primary would not wait for the lease of its predecessor.
-        if since == Some(INHERITED) && !context.may_use_blocks {
-            return Some(refuse(Refusal::Invalid));
-        }
         if self.whole_chunks.is_clearing(extent) {
             return Some(GateDecision::Wait);
         }
@@ -417,7 +411,7 @@ impl View<'_> {
         let all_if = |is_marked: bool| if is_marked { BlockSet::ALL } else { BlockSet::NONE };
         let select = |marks: &mut dyn Iterator<Item = bool>| {
             let blocks: BlockSet = (0..).zip(marks).filter(|m| m.1).map(|m| m.0).collect();
-            if count == BLOCKS && cx.has_block_maps { blocks } else { all_if(!blocks.is_empty()) }
+            if count == BLOCKS { blocks } else { all_if(!blocks.is_empty()) }
         };
         // The version table learns of a chunk's new contents only after they are written.
         let is_changing = self.store.table().origin().is_clone()
@@ -427,10 +421,7 @@ impl View<'_> {
             None => all_if(places(snapshot).any(|place| matches!(place, Place::Stored(_)))),
             Some(PARENT | INHERITED) if is_changing => BlockSet::NONE,
             Some(PARENT) => all_if(places(snapshot).all(|place| place != Place::Inherited)),
-            Some(INHERITED) if cx.has_block_maps => {
-                select(&mut places(snapshot).map(|place| place == Place::Inherited))
-            }
-            Some(INHERITED) => BlockSet::NONE,
+            Some(INHERITED) => select(&mut places(snapshot).map(|place| place == Place::Inherited)),
             Some(since) => select(&mut places(since).zip(places(snapshot)).map(|(a, b)| a != b)),
         }
     }

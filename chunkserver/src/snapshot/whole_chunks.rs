@@ -1,8 +1,8 @@
-//! Copies up, overwrites and clears whole chunks that a clone inherits, in a segment that has no inherited map. A
-//! segment gets that map only when a request needs part of a chunk, so stored and new clones alike may lack it.
+//! Copies up whole chunks that a clone inherits, in a segment that has no inherited map. A segment gets that map only
+//! when a client changes an inherited chunk or copies up part of one, so stored and new clones alike may lack it.
 //!
-//! An overwrite or a clear takes effect in a single log entry, which carries the client's operation id. Any prefix of the
-//! log therefore has the old contents and accepts a retry, or has the new contents and deduplicates it.
+//! Primaries up to release 0.4.0 also overwrite and clear whole chunks in such a segment. Each of those requests takes
+//! effect in a single log entry, and a successor completes it, whatever its own release.
 //!
 //! | request | deciding entry | completed by |
 //! | --- | --- | --- |
@@ -19,7 +19,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Area, Context, GateDecision, Step, Stored, chunks_extent, is_zero,
+    Area, Context, Step, Stored, chunks_extent, is_zero,
     table::TABLE_CHUNK,
     table_store::{Edit, TableStore},
 };
@@ -28,13 +28,11 @@ use crate::replica::Time;
 /// The requests in progress that end the inheritance of whole chunks.
 #[derive(Debug, Default)]
 pub(super) struct ChunkInheritance {
-    /// The chunks that are being copied up or overwritten.
+    /// The chunks that are being copied up.
     writing: BTreeSet<u32>,
-    /// No request may use these chunks. A segment runs one clear at a time, because the header names one range.
+    /// The chunks of a predecessor's unfinished clear. No request may use them.
     clearing: Range<u32>,
     is_zeroing: bool,
-    /// A clear waits for the current round of table writes, and may start the next.
-    wants_round: bool,
 }
 
 /// Sets the bit of a chunk. No change to the chunk passes until the bit is committed.
@@ -66,35 +64,6 @@ impl ChunkInheritance {
     pub(super) fn is_clearing(&self, extent: Extent) -> bool {
         let asked = extent.chunks();
         self.clearing.start < asked.end && asked.start < self.clearing.end
-    }
-
-    /// Whether a clear has claimed the next round. The claim counts once, because its request may have ended.
-    pub(super) fn take_round_claim(&mut self) -> bool {
-        std::mem::take(&mut self.wants_round)
-    }
-
-    /// Starts a write of `data`, or a zeroing, of whole chunks. The caller must first preserve them.
-    pub(super) fn replace(
-        &mut self,
-        extent: Extent,
-        data: Option<&Payload>,
-        store: &mut TableStore,
-        context: &mut Context<'_>,
-    ) -> GateDecision {
-        // A chunk of zeroes might be transferred as a hole, and so would not count as stored.
-        let Some(data) = data.filter(|data| !is_zero(data)) else {
-            return self.start_clear(extent.chunks(), store, context);
-        };
-        if !store.is_stored() {
-            store.save_header();
-            return GateDecision::Wait;
-        }
-        let chunk = extent.chunks().start;
-        self.start_write(chunk, store);
-        GateDecision::Substitute(
-            Step::Overwrite { chunk },
-            Action::Write { extent, data: data.clone() },
-        )
     }
 
     /// Starts to copy up an inherited chunk. `data` is all of it, or any zeroes if it is a hole.
@@ -130,28 +99,6 @@ impl ChunkInheritance {
         if is_done {
             take_ownership(chunk, store);
         }
-    }
-
-    fn start_clear(
-        &mut self,
-        chunks: Range<u32>,
-        store: &mut TableStore,
-        context: &mut Context<'_>,
-    ) -> GateDecision {
-        if self.has_clear() {
-            return GateDecision::Wait;
-        }
-        self.wants_round = store.has_round();
-        if self.wants_round {
-            return GateDecision::Wait;
-        }
-        self.clearing = chunks.clone();
-        GateDecision::Substitute(Step::Clear, store.start_clear(chunks, context))
-    }
-
-    /// Must follow the replica's acceptance of [`Step::Clear`].
-    pub(super) fn cleared(&self, store: &mut TableStore) {
-        store.cleared(self.clearing.clone());
     }
 
     /// Completes the overwrites and the clear that a predecessor has committed.

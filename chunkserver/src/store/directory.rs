@@ -5,10 +5,7 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -18,12 +15,9 @@ use tidewater_proto::ids::ServerId;
 
 use super::{
     catalog::{
-        self, Batch, Catalog, CatalogError, Indexed, Timed,
+        self, Batch, Catalog, CatalogError, Indexed, RocksCatalog, Timed,
         index::{self, SlotsInUse, Survey},
-        rows::{
-            self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_MIN, Marker,
-            ReplicaRow,
-        },
+        rows::{self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_MIN, Marker, ReplicaRow},
     },
     destage::Staging,
     device::host_time::{HostTime, RealTime},
@@ -249,10 +243,7 @@ pub struct Backends {
 #[derive(Debug)]
 pub struct Store {
     pub(crate) config: StoreConfig,
-    /// The marker as it was found. [`version`](Self::version) may have risen since.
     pub(crate) marker: Marker,
-    version: AtomicU32,
-    upgrading: Mutex<()>,
     pub(crate) catalog: Arc<dyn Catalog>,
     /// The same catalog, for reads of decoded chunk rows.
     pub(super) chunk_rows: Arc<Indexed>,
@@ -273,7 +264,10 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the data directory, creating it if necessary.
+    /// Opens the data directory, creating it or converting it to the current format if necessary.
+    ///
+    /// Releases before 0.4.0 cannot open the result. Unless the directory [is current](is_current_format), the caller must
+    /// therefore first check that the cluster has left those releases behind.
     pub fn open(config: StoreConfig, identity: &Identity) -> Result<Arc<Self>, OpenError> {
         let lock = lock(&config.dir)?;
         let devices = config
@@ -325,18 +319,31 @@ impl Store {
         let timed = Arc::new(Timed(backends.catalog, Arc::clone(&watched.catalog)));
         let chunk_rows = Arc::new(Indexed(timed));
         let catalog: Arc<dyn Catalog> = chunk_rows.clone();
-        let marker = check_marker(&*catalog, &config, identity, backends.new_store)?;
+        let found = check_marker(&*catalog, &config, identity)?;
         let has_lost_chunks = survey.is_stale && index::rebuild(&*chunk_rows.0)?;
         let repeated = has_lost_chunks.then(|| index::survey(&*chunk_rows.0)).transpose()?;
         let survey = repeated.as_ref().unwrap_or(survey);
         catalog.set_suspect(false)?;
+        // Start-up trusts the index of the current version. If the marker preceded the rebuild, a crash between them
+        // would leave a stale index in force, and live slots would be reused.
+        let marker = Marker {
+            version: FORMAT_VERSION,
+            shards: config.shards as u32,
+            store: found.as_ref().map_or(backends.new_store, |found| found.store),
+            server: identity.server,
+            cluster: identity.cluster.clone(),
+        };
+        if found.as_ref() != Some(&marker) {
+            catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
+            if let Some(Marker { version, .. }) = found {
+                tracing::info!(from = version, to = FORMAT_VERSION, "converted the data directory");
+            }
+        }
         let on = (&backends.devices[..], &backends.time, backends.crew);
         let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
         Ok(Arc::new(Self {
             pool: Pool::new(config.shards),
             config,
-            version: marker.version.into(),
-            upgrading: Mutex::default(),
             marker,
             catalog,
             chunk_rows,
@@ -352,22 +359,6 @@ impl Store {
             host,
             _lock: lock,
         }))
-    }
-
-    /// The directory's durable format version.
-    pub(crate) fn version(&self) -> u32 {
-        self.version.load(Ordering::Acquire)
-    }
-
-    /// Raises the format version, unless another shard has already raised it as far.
-    pub(crate) fn upgrade(&self, version: u32) -> Result<(), CatalogError> {
-        let _upgrading = self.upgrading.lock().expect("lock is not poisoned");
-        if self.version() < version {
-            let marker = Marker { version, ..self.marker.clone() };
-            self.catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
-            self.version.store(version, Ordering::Release);
-        }
-        Ok(())
     }
 
     /// Devices, fastest tier first.
@@ -494,25 +485,28 @@ fn new_store_id() -> [u8; 16] {
     id
 }
 
+/// Whether the data directory has the current format, or a later one. False if the directory is new, or its catalog needs
+/// a repair before it can be read. Changes nothing.
+pub fn is_current_format(dir: &Path) -> bool {
+    read_marker(dir).is_some_and(|marker| marker.version >= FORMAT_VERSION)
+}
+
+/// Reads the marker of a data directory without changing it. Returns `None` if there is no readable marker.
+pub(super) fn read_marker(dir: &Path) -> Option<Marker> {
+    let path = dir.join("catalog");
+    let catalog = path.is_dir().then(|| RocksCatalog::open_read_only(&path))?.ok()?;
+    Marker::decode(&catalog.get(rows::MARKER_KEY).ok()??).ok()
+}
+
+/// Checks that this server may open the directory. Returns its marker, or `None` if the directory is new.
 fn check_marker(
     catalog: &dyn Catalog,
     config: &StoreConfig,
     wanted: &Identity,
-    new_store: [u8; 16],
-) -> Result<Marker, OpenError> {
+) -> Result<Option<Marker>, OpenError> {
     let shards = config.shards as u32;
-    let Some(row) = catalog.get(rows::MARKER_KEY)? else {
-        let marker = Marker {
-            version: FORMAT_VERSION_BASE,
-            shards,
-            store: new_store,
-            server: wanted.server,
-            cluster: wanted.cluster.clone(),
-        };
-        catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
-        return Ok(marker);
-    };
-    let mut marker = Marker::decode(&row).map_err(CatalogError::from)?;
+    let Some(row) = catalog.get(rows::MARKER_KEY)? else { return Ok(None) };
+    let marker = Marker::decode(&row).map_err(CatalogError::from)?;
     if !(FORMAT_VERSION_MIN..=FORMAT_VERSION).contains(&marker.version) {
         return Err(OpenError::Version { found: marker.version });
     }
@@ -523,12 +517,7 @@ fn check_marker(
     if marker.shards != shards {
         return Err(OpenError::Shards { found: marker.shards, wanted: shards });
     }
-    if marker.version < FORMAT_VERSION_BASE {
-        // Upgrade the marker before writing anything that an older version would mistake for corruption.
-        marker.version = FORMAT_VERSION_BASE;
-        catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
-    }
-    Ok(marker)
+    Ok(Some(marker))
 }
 
 /// Marks every replica with chunks on `devices` as lost.

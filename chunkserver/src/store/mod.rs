@@ -61,7 +61,7 @@ pub use device::host_time::{HostTime, RealTime};
 pub use device::{Device, DeviceError, Tier, limits, slots};
 pub use directory::{
     Backends, CACHE_BYTES, DeviceConfig, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
-    OpenError, READ_THREADS, Store, StoreConfig,
+    OpenError, READ_THREADS, Store, StoreConfig, is_current_format,
 };
 pub(crate) use engine::{
     Backpressure, Budget, Contents, Damaged, Destaging, FragmentStore, Journal, Moves, Reads,

@@ -3,11 +3,7 @@
 use std::path::Path;
 
 use super::{
-    CACHE_BYTES, OVERLAY_BYTES, StoreConfig,
-    catalog::{
-        Catalog as _, RocksCatalog, Tuning,
-        rows::{MARKER_KEY, Marker},
-    },
+    CACHE_BYTES, OVERLAY_BYTES, StoreConfig, catalog::Tuning, directory::read_marker,
     journal::file_name,
 };
 
@@ -107,16 +103,11 @@ impl StoreConfig {
 /// The number of shards with which the data directory was created, or `None` for a new directory. Changes nothing.
 pub fn existing_shards(dir: &Path) -> Option<usize> {
     // The marker comes first, because a crash during the first start may have left only some journals.
-    marked_shards(&dir.join("catalog")).or_else(|| {
+    read_marker(dir).map(|marker| marker.shards as usize).or_else(|| {
         // The catalog is unreadable until the server has repaired it.
         let has_journal = |&shard: &usize| dir.join("journal").join(file_name(shard, 0)).exists();
         Some((0..usize::MAX).take_while(has_journal).count()).filter(|&shards| shards > 0)
     })
-}
-
-fn marked_shards(catalog: &Path) -> Option<usize> {
-    let catalog = catalog.is_dir().then(|| RocksCatalog::open_read_only(catalog))?.ok()?;
-    Some(Marker::decode(&catalog.get(MARKER_KEY).ok()??).ok()?.shards as usize)
 }
 
 #[cfg(test)]

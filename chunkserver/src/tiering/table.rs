@@ -9,9 +9,9 @@ use super::{
 
 /// First byte of a segment's encoded records.
 const FORMAT: u8 = 1;
-/// First byte of the form of feature level 3, in which the state of prediction precedes the records of [`FORMAT`].
+/// First byte of the form in which the state of prediction precedes the records of [`FORMAT`].
 pub(super) const FORMAT_WITH_HISTORY: u8 = 2;
-/// First byte of the form of feature level 5, in which the state of prediction for pieces precedes either other form.
+/// First byte of the form in which the state of prediction for pieces precedes either other form.
 pub(super) const FORMAT_WITH_PIECES: u8 = 3;
 /// Chunk, age, accesses, visits and shares, little-endian.
 const RECORD_BYTES: usize = 11;

@@ -7,6 +7,7 @@ use std::{
 
 use futures::StreamExt as _;
 use tidewater_proto::{
+    feature_level::OLDEST,
     meta_client::{MetaError, News},
     rpc::{
         self,
@@ -31,6 +32,7 @@ pub(super) const SEGMENT_BYTES: u64 = 1 << 20;
 /// State of the fake meta node.
 #[derive(Debug)]
 pub(super) struct World {
+    pub(super) status: rpc::StatusReply,
     /// The run that is registered.
     pub(super) run: Option<u64>,
     /// Simulates a restore from backup, after which the node requests replica lists.
@@ -70,7 +72,15 @@ impl Fake {
             members: [1, 2].map(|id| rpc::Member { replica: id, server: id, fresh: false }).into(),
             ..rpc::Segment::default()
         };
+        let status = rpc::StatusReply {
+            cluster: "fake".to_owned(),
+            node: 1,
+            leader: Some(1),
+            feature_level: OLDEST,
+            ..rpc::StatusReply::default()
+        };
         let world = World {
+            status,
             run: None,
             restored: false,
             segment,
@@ -119,7 +129,6 @@ macro_rules! meta {
 
 meta! {
     {
-        status(StatusRequest) -> StatusReply;
         init_cluster(InitClusterRequest) -> InitClusterReply;
         add_meta_node(AddMetaNodeRequest) -> Empty;
         remove_meta_node(RemoveMetaNodeRequest) -> Empty;
@@ -146,11 +155,14 @@ meta! {
         find_segment(SegmentRequest) -> FindSegmentReply;
         list_segments(ListSegmentsRequest) -> ListSegmentsReply;
         move_primary(MovePrimaryRequest) -> Segment;
-        force_segment(ForceSegmentRequest) -> Segment;
         list_events(ListEventsRequest) -> ListEventsReply;
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<rpc::WatchReply, Status>> + Send>>;
+
+    async fn status(&self, _: Request<rpc::StatusRequest>) -> Answered<rpc::StatusReply> {
+        Ok(Response::new(self.called()?.status.clone()))
+    }
 
     async fn watch(&self, _: Request<rpc::WatchRequest>) -> Answered<Self::WatchStream> {
         self.called()?.watches += 1;
@@ -243,16 +255,21 @@ macro_rules! calls {
 
 /// Calls the fake directly, bypassing gRPC.
 impl Control for Fake {
+    fn status(&self) -> Answer<'_, rpc::StatusReply> {
+        let status = self.called().map(|world| world.status.clone());
+        Box::pin(async move { status.map_err(|status| (&status).into()) })
+    }
+
     fn report_server(&self, _: rpc::ServerReport) -> Answer<'_, rpc::Empty> {
-        panic!("a meta node at feature level 0 was sent telemetry")
+        panic!("no telemetry is ordered")
     }
 
     fn report_tiers(&self, _: rpc::TierReport) -> Answer<'_, rpc::TierOrders> {
-        panic!("a meta node at feature level 0 was sent a tier report")
+        panic!("no shard summarises its tiers")
     }
 
     fn change_sets(&self, _: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
-        panic!("a meta node at feature level 0 was sent a batch")
+        panic!("the only segment proposes one change at a time")
     }
 
     fn report_coding(&self, _: rpc::ReportCodingRequest) -> Answer<'_, rpc::ReportCodingReply> {

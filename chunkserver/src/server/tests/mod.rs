@@ -2,10 +2,11 @@
 
 mod fake;
 
-use std::{future::pending, rc::Rc, sync::Arc, time::Duration};
+use std::{future::pending, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
 use tidewater_proto::{
+    feature_level::OLDEST,
     geometry::CHUNK_BYTES,
     ids::{Epoch, ReplicaId, RunId, SegmentId, ServerId, Token, VolumeId},
     meta_client::{MetaClient, MetaCode},
@@ -19,6 +20,7 @@ use tokio::{
 };
 
 use super::{
+    cluster_level::await_oldest,
     control_loop::{ControlLoop, HEARTBEAT, QUIET_MAX},
     environment::{Control, Environment},
     heartbeat::HeartbeatStats,
@@ -95,6 +97,42 @@ async fn a_meta_node_in_memory_keeps_the_contract() {
     control_keeps_the_contract(&fake, &fake).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_conversion_waits_for_an_initialised_cluster_at_the_oldest_level() {
+    let fake = Fake::new();
+    let mut waiting = pin!(await_oldest(&fake, Some("fake")));
+    for (is_down, cluster, level) in
+        [(true, "fake", OLDEST), (false, "", 0), (false, "fake", OLDEST - 1)]
+    {
+        fake.world().is_down = is_down;
+        fake.world().status.cluster = cluster.to_owned();
+        fake.world().status.feature_level = level;
+        assert!(timeout(DEADLINE, &mut waiting).await.is_err(), "{is_down} {cluster:?} {level}");
+    }
+    fake.world().status.feature_level = OLDEST;
+    timeout(DEADLINE, waiting).await.expect("the wait ends").expect("the level suffices");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_level_of_another_cluster_permits_no_conversion() {
+    let refused = await_oldest(&Fake::new(), Some("other")).await;
+    assert!(matches!(refused, Err(super::ServerError::OtherCluster { .. })), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_lagging_follower_does_not_hide_the_leaders_level() {
+    let test = async {
+        let (follower, leader) = (Fake::new(), Fake::new());
+        follower.world().status.node = 2;
+        follower.world().status.feature_level = OLDEST - 1;
+        let addresses = [follower.listen().await, leader.listen().await];
+        let client = MetaClient::new(&addresses).expect("addresses");
+        let waited = timeout(DEADLINE, await_oldest(&client, None)).await;
+        waited.expect("the wait ends").expect("the level suffices");
+    };
+    LocalSet::new().run_until(test).await;
+}
+
 fn store() -> Arc<Store> {
     let power = disk::SimClock::new(1);
     let mut config = StoreConfig::new("simulated", 1);
@@ -167,7 +205,7 @@ async fn next_record(commands: &mut mpsc::Receiver<ShardCommand>) -> Epoch {
     loop {
         match commands.recv().await.expect("the control loop keeps running") {
             ShardCommand::Record(record) => return record.epoch,
-            ShardCommand::Servers(_) => {}
+            ShardCommand::Servers(_) | ShardCommand::TierReport(_) => {}
             other => panic!("{other:?}"),
         }
     }

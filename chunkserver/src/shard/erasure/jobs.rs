@@ -11,7 +11,6 @@ use std::{
 use tidewater_proto::{
     entry::{Change, Payload},
     erasure::{BaseState, ChunkSet, CodingReport, Report},
-    feature_level::BASE,
     geometry::{CHUNK_BYTES, Extent},
     ids::{BaseId, Epoch, ReplicaId, SegmentId},
     peer::Refusal,
@@ -28,8 +27,6 @@ use crate::{
 
 /// Reads of a chunk for the base writer before the chunk is left out.
 const READ_ATTEMPTS: u8 = 3;
-/// Interval between checks for the feature level, which a restarted shard learns from a heartbeat.
-const LEVEL_WAIT: Duration = Duration::from_millis(250);
 /// Usage reports that are repeated per tick, for a new meta leader, and the pause between two rounds.
 const REPEATS_PER_TICK: usize = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(4);
@@ -165,14 +162,10 @@ impl Erasure {
     fn run_job(&mut self, cx: &mut Context<'_>, id: ReplicaId) {
         let now = cx.local.now();
         let mut commands = Vec::new();
-        match (self.renew_job(cx, now, id), cx.local.feature_level) {
-            (false, _) => {}
-            (true, BASE) => self.jobs.schedule.wake(id, now.after(LEVEL_WAIT)),
-            (true, _) => {
-                let next = self.step_job(cx, now, id, &mut commands);
-                let until = next.map(|next| now.after(next.min(SLEEP_MAX)));
-                self.jobs.schedule.sleep(id, until);
-            }
+        if self.renew_job(cx, now, id) {
+            let next = self.step_job(cx, now, id, &mut commands);
+            let until = next.map(|next| now.after(next.min(SLEEP_MAX)));
+            self.jobs.schedule.sleep(id, until);
         }
         if !commands.iter().any(|command| matches!(command, Command::Begin { .. })) {
             self.jobs.queued.retain(|queued| *queued != id);

@@ -20,8 +20,6 @@ const NAME_WAIT: Duration = Duration::from_millis(300);
 #[derive(Clone, Default)]
 pub(crate) struct Access {
     pub(crate) credentials: Option<Credentials>,
-    /// The addresses of the meta nodes, which decide on reads of a clone's ancestors.
-    pub(in crate::shard) meta: Arc<[String]>,
     names: VolumeNames,
 }
 
@@ -35,8 +33,8 @@ struct Grants {
 }
 
 impl Access {
-    pub(crate) fn new(credentials: Option<Credentials>, meta: &[String]) -> Self {
-        Self { credentials, meta: meta.into(), ..Self::default() }
+    pub(crate) fn new(credentials: Option<Credentials>) -> Self {
+        Self { credentials, ..Self::default() }
     }
 
     /// See [`VolumeNames::follow`].

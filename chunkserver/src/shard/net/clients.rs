@@ -116,7 +116,6 @@ pub struct Client {
     pub(in crate::shard) origin: Rc<Origin>,
     user: User,
     usage: Arc<Usage>,
-    has_block_maps: bool,
     /// The time and the received bytes at the start of an incomplete frame, or at the last notice about it.
     arriving: Cell<(Time, usize)>,
 }
@@ -165,7 +164,6 @@ impl Shard {
             origin,
             user,
             usage,
-            has_block_maps: who.block_maps,
             arriving: Cell::default(),
         }
     }
@@ -296,7 +294,6 @@ impl Shard {
         self.open.last += 1;
         let ours = RequestId(self.open.last)
             .marked(Mark::UsesReserve, id & USES_RESERVE != 0)
-            .marked(Mark::BlockMaps, client.has_block_maps)
             .marked(Mark::GrantsLease, grants_lease);
         let came = self.local.now();
         let open = Open {

@@ -377,7 +377,7 @@ impl Shard {
                 // The first transfer between two servers may begin before their bulk connection is up.
                 let outlet = bulk.or(link.sender.as_ref());
                 let unheld = match outlet.filter(|_| envelope.message.fills_a_copy()) {
-                    Some(outlet) => self.streams.hold(outlet, envelope, self.local.feature_level),
+                    Some(outlet) => self.streams.hold(outlet, envelope),
                     None => Some(envelope),
                 };
                 let Some(envelope) = unheld else { return self.local.wake() };

@@ -19,7 +19,6 @@ use std::{
 
 use tidewater_proto::{
     entry::Payload,
-    feature_level::BASE,
     ids::{CopyId, ReplicaId, RunId, Sequence},
     peer::{PeerMessage, ToPrimary, Wire},
     rpc::{self, stream_body::Kind},
@@ -146,10 +145,7 @@ impl Context<'_> {
         // A slow server is not sent transfers, but may follow the log.
         let record = self.replicas.records.get(&wire.segment);
         let is_eligible = record.is_some_and(|r| r.joining().any(|m| m.replica == wire.from));
-        if self.local.feature_level == BASE
-            || !is_eligible
-            || self.contents.stored_chunks(wire.to).is_empty()
-        {
+        if !is_eligible || self.contents.stored_chunks(wire.to).is_empty() {
             return wire;
         }
         let ask = ToPrimary::CopyAsk { have: Sequence(0), lacks: Vec::new(), copy, behind: None };

@@ -9,7 +9,6 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use tidewater_proto::{
     entry::{Change, Payload},
-    feature_level::BASE,
     frame::{self, Frame},
     geometry::CHUNK_BYTES,
     header::HEADER_BYTES,
@@ -335,14 +334,12 @@ impl super::Streams {
         &mut self,
         outlet: &Rc<dyn Outlet>,
         mut wire: Wire,
-        feature_level: u32,
     ) -> Option<Wire> {
         let Self { workers, sender, .. } = self;
         if matches!(wire.message, PeerMessage::Primary(FromPrimary::CopyBegin { .. })) {
             sender.abandon(wire.to);
         }
-        let id =
-            if feature_level > BASE { sender.take_image(workers, outlet, &mut wire) } else { None };
+        let id = sender.take_image(workers, outlet, &mut wire);
         if id.is_none() && !sender.queues.contains_key(&wire.to) {
             return Some(wire);
         }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tidewater_proto::{
     entry::Change,
-    feature_level::RELEASE_0_4,
     geometry::CHUNK_BYTES,
     ids::{OpId, ReplicaId, SegmentId, ServerId, VolumeId},
     peer::{Action, Refusal, Reply, Request},
@@ -93,7 +92,9 @@ fn stuck_volumes_leave_room_for_copies_and_resume_with_exact_snapshots() {
         // The leases expire, and the primaries have yet to notice the silence.
         net.stall(Duration::from_secs(2));
         for segment in &stuck {
-            segment.session.send(&mut net, 2, write(0, CHUNK_BYTES, 2));
+            // A change to less than a chunk makes the primary read the old blocks into memory.
+            let zero = Action::Zero { extent: extent(0, CHUNK_BYTES - 4096), discard: false };
+            segment.session.send(&mut net, 2, zero);
         }
         net.run_for(Duration::from_secs(2));
         sound.assert_writes(&mut net, 2);
@@ -146,7 +147,8 @@ fn a_stuck_volume_of_many_segments_leaves_room_in_the_journal() {
     let (mut net, stuck, sound) = cluster(1, 60);
     net.cut_off(ServerId(2));
     for segment in &stuck {
-        segment.session.send(&mut net, 1, write(0, CHUNK_BYTES / 2, 1));
+        // A write of whole blocks would bypass the journal.
+        segment.session.send(&mut net, 1, write(0, CHUNK_BYTES / 2 - 512, 1));
         net.settle();
     }
     sound.assert_writes(&mut net, 1);
@@ -206,7 +208,6 @@ fn a_deletion_prunes_large_indexes_within_the_budget() {
 fn a_large_discard_has_a_bounded_number_of_uncommitted_copies() {
     let (mut net, mut segments, _) = cluster(1, 1);
     let segment = &mut segments[0];
-    net.shard(1).command(ShardCommand::FeatureLevel(RELEASE_0_4));
     for chunk in 0..64 {
         segment.session.send(&mut net, 1 + chunk, write(chunk * CHUNK_BYTES, 4096, 1));
         assert!(matches!(segment.session.replies(&mut net)[..], [Reply::Done(_)]));

@@ -19,6 +19,8 @@ use crate::{
 };
 
 const LARGE: u64 = 256 << 20;
+/// Has room, but no ample room, when a member of 24 MiB is full. The primary then refuses writes instead of evicting that member.
+const MEDIUM: u64 = 36 << 20;
 
 fn done(reply: &Reply) -> bool {
     matches!(reply, Reply::Done(_))
@@ -389,7 +391,8 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     net.cut_off(ServerId(1));
     for piece in 0..60 {
-        let extent = extent(piece * CHUNK_BYTES, CHUNK_BYTES / 2);
+        // A write of whole blocks would bypass the journal.
+        let extent = extent(piece * CHUNK_BYTES, CHUNK_BYTES / 2 - 512);
         let data = Payload::new(extent, vec![1; extent.len() as usize].into());
         net.post(Action::Write { extent, data });
         if piece % 10 == 9 {
@@ -405,7 +408,7 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
 /// The member has freed chunks that are still allocated on the primary, and the space has been reused.
 #[test]
 fn a_member_without_space_for_the_primarys_chunks_is_proposed_for_removal() {
-    let mut net = Net::new(&[LARGE, 24 << 20], 0);
+    let mut net = Net::new(&[MEDIUM, 24 << 20], 0);
     let block = |chunk: u64, at: u64, len: u64| extent(chunk * CHUNK_BYTES + at, len);
     let fill = |net: &mut Net, from: u64| {
         let fits = |chunk: &u64| {
@@ -438,7 +441,7 @@ fn a_member_without_space_for_the_primarys_chunks_is_proposed_for_removal() {
 #[test]
 fn a_member_with_a_small_device_blocks_only_writes_to_new_chunks() {
     const SMALL: u64 = 24 << 20;
-    let mut net = Net::new(&[LARGE, SMALL], 0);
+    let mut net = Net::new(&[MEDIUM, SMALL], 0);
     let chunk = |n: u64| extent(n * CHUNK_BYTES, CHUNK_BYTES);
     let mut written = 0;
     let refused = loop {

@@ -43,7 +43,6 @@ impl Cluster {
     /// Writes a part of each of the first chunks, at either end.
     fn new(durability: Durability) -> Self {
         let mut net = Net::new(&[256 * MIB; 3], 1);
-        (1..=3).for_each(|id| net.shard(id).command(ShardCommand::FeatureLevel(1)));
         net.commit(|r| {
             r.durability = durability;
             r.coding.policy = Some(CodingPolicy { scheme: SCHEME, cold_after_ms: None });
@@ -224,7 +223,6 @@ fn the_map_survives_restarts_and_reaches_a_learner_that_takes_over() {
     for id in [1, 2] {
         cluster.net.stop(ServerId(id));
         cluster.net.start(ServerId(id));
-        cluster.net.shard(id).command(ShardCommand::FeatureLevel(1));
     }
     cluster.net.commit(|r| r.epoch = r.epoch.next());
     cluster.net.run_for(Duration::from_secs(2));
@@ -322,7 +320,6 @@ fn a_salvaged_replica_keeps_its_references_and_loses_only_what_followed_the_dama
     cluster.net.stop(ServerId(2));
     cluster.net.corrupt_journal(ServerId(2), 77);
     cluster.net.start(ServerId(2));
-    cluster.net.shard(2).command(ShardCommand::FeatureLevel(1));
     assert!(cluster.net.shard(2).replicas.owned.is_empty(), "the replica is damaged");
     cluster.net.commit(|r| {
         r.epoch = r.epoch.next();

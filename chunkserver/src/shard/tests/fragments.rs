@@ -63,9 +63,6 @@ fn await_report(net: &mut Net, is_wanted: impl Fn(&Report) -> bool) -> Report {
 /// Writes the chunks and orders them coded, up to the primary's request for a base.
 fn written(capacities: &[u64; 8]) -> Net {
     let mut net = Net::new(capacities, 7);
-    for id in 1..=8 {
-        net.shard(id).command(ShardCommand::FeatureLevel(1));
-    }
     for extent in (0..CHUNKS).map(whole) {
         let data = Payload::new(extent, contents(extent).into());
         assert!(matches!(net.ask(Action::Write { extent, data }), Reply::Done(_)));

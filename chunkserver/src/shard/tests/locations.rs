@@ -5,7 +5,6 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tidewater_proto::{
     aligned::AlignedBuf,
     checksum,
-    feature_level::{RELEASE_0_3, RELEASE_0_4},
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
     ids::{ServerId, VolumeId},
     inherited::BlockSet,
@@ -19,14 +18,12 @@ use super::{
     net::{Net, SEGMENT, extent},
     sharing::{NEIGHBOUR, Session, contended, write},
 };
-use crate::shard::ShardCommand;
 
 const LARGE: u64 = 256 << 20;
 const SNAPSHOT: u64 = 7;
 
 /// Writes to the first chunk, and destages it at the primary.
 fn store(net: &mut Net, offset: u64, len: u64, byte: u8) {
-    net.shard(1).command(ShardCommand::FeatureLevel(RELEASE_0_4));
     assert!(matches!(net.write(extent(offset, len), byte), Reply::Done(_)));
     net.run_for(LEASE);
     net.destage(1);
@@ -114,7 +111,6 @@ fn the_locations_of_a_snapshot_never_lead_to_newer_data() {
 #[test]
 fn an_inherited_block_has_no_location() {
     let mut net = Net::new(&[LARGE], 0);
-    net.shard(1).command(ShardCommand::FeatureLevel(RELEASE_0_4));
     net.commit(|r| r.snapshots.origin = Origin::Clone { volume: VolumeId(9), snapshot: 9 });
     net.run_for(LEASE);
     assert_eq!(located_bytes(&mut net, LIVE), [None; 5]);
@@ -163,7 +159,7 @@ fn a_primary_without_its_members_leases_grants_nothing() {
 }
 
 #[test]
-fn invalid_requests_an_earlier_feature_level_and_a_drain_are_refused() {
+fn invalid_requests_and_a_drain_are_refused() {
     let mut net = stored();
     let is_refused = |net: &mut Net, chunks| {
         let request = rpc::LocateRequest { chunks, ..Default::default() };
@@ -175,10 +171,6 @@ fn invalid_requests_an_earlier_feature_level_and_a_drain_are_refused() {
     }
     net.shard(1).store.contents.devices()[0].set_draining(true);
     assert!(is_refused(&mut net, vec![0]));
-
-    let mut earlier = Net::new(&[LARGE], 0);
-    earlier.shard(1).command(ShardCommand::FeatureLevel(RELEASE_0_3));
-    assert!(is_refused(&mut earlier, vec![0]));
 }
 
 #[test]

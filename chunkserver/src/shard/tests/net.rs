@@ -33,7 +33,7 @@ use crate::{
     store::{
         Backends, DeviceConfig, Execution, Identity, LimitsConfig, ShardStore, Store, StoreConfig,
         catalog::{
-            Catalog as _, SimCatalog,
+            Catalog as _, Indexed, SimCatalog,
             rows::{Owner, ReplicaRow, chunk_key, replica_key},
         },
         device::Tier,
@@ -348,7 +348,7 @@ impl Net {
 
     /// The catalog loses the row of a chunk, and is salvaged.
     pub(super) fn lose_row(&self, id: ServerId, chunk: u32) {
-        let catalog = &self.servers[&id].disks.catalog;
+        let catalog = Indexed(self.servers[&id].disks.catalog.clone());
         let replica = ReplicaId(id.0);
         let key = replica_key(replica);
         let row = catalog.get(&key).expect("readable").expect("there");

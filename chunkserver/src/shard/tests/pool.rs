@@ -9,7 +9,6 @@ use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    feature_level::{DATA_SERVICES, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, Token, VolumeId},
     peer::{Past, Room},
@@ -347,20 +346,6 @@ fn one_shard_fills_the_device_and_another_reuses_the_space() {
     (0..most).for_each(|chunk| assert!(members[0].commit(&discard(chunk))));
     settle(&mut members);
     assert_eq!(members[1].fill(), most);
-}
-
-#[test]
-fn shards_keep_to_equal_shares_while_a_downgrade_is_possible() {
-    let mut members = Member::open_all(&Disks::new(), 4);
-    let mut fill_at = |level| {
-        for member in &mut members {
-            member.store.set_feature_level(level);
-        }
-        settle(&mut members);
-        members[0].fill()
-    };
-    assert_eq!(fill_at(DATA_SERVICES), SLOTS / 4 - 2);
-    assert!(fill_at(SEGMENT_PLANNING) >= SLOTS * 7 / 8);
 }
 
 #[test]

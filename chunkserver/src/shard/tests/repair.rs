@@ -3,7 +3,6 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
     ids::{OpId, ReplicaId, ServerId},
     peer::{Action, Refusal, Reply, Request},
@@ -13,7 +12,7 @@ use tidewater_proto::{
 use super::net::{Net, extent, member};
 use crate::{
     replica::RequestId,
-    shard::{Purpose, ReadJob, ShardCommand, verify::scrub::Scrub},
+    shard::{Purpose, ReadJob, verify::scrub::Scrub},
     store::ReadError,
 };
 
@@ -116,7 +115,6 @@ fn a_scrub_pass_continues_where_a_restart_interrupted_it() {
         assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BLOCK_BYTES), 7), Reply::Done(_)));
     }
     net.destage(1);
-    net.shard(1).command(ShardCommand::FeatureLevel(SEGMENT_PLANNING));
     // Two chunks are read before the position is saved, after 30 s.
     net.shard(1).verifier.scrub = Scrub::new(CHUNK_BYTES / 20);
     net.run_for(Duration::from_secs(31));

@@ -11,7 +11,10 @@ use tidewater_proto::{
 };
 use tokio::sync::oneshot;
 
-use super::net::{Net, SEGMENT, extent, member};
+use super::{
+    net::{Net, SEGMENT, extent, member},
+    stream::{noise, write},
+};
 use crate::{
     shard::{Lane, PeerShard, ShardCommand, SimOutlet, replicas::lost_at_start},
     store::Recovered,
@@ -163,40 +166,43 @@ fn a_server_reports_a_missing_replica_as_lost_only_if_it_should_hold_it() {
     net.await_proposal(SetChange::Lost { replica: ReplicaId(3) });
 }
 
-/// The same fallback serves peers that do not support bulk connections.
-#[test]
-fn a_transfer_falls_back_to_the_other_connection_after_a_disconnect() {
+/// Server 4 has just become a learner of four chunks. They are incompressible,
+/// so that their images cross the connection in full.
+fn learning_whole_images() -> Net {
     let mut net = Net::new(&[LARGE; 4], 1);
     for chunk in 0..4 {
-        assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BYTES), 5), Reply::Done(_)));
+        write(&mut net, chunk.into(), noise(chunk));
     }
-    net.destage(1);
     net.commit(|r| r.learners.push(member(4)));
-    net.lose_image(1, 4);
-    net.await_proposal(SetChange::Promote { replica: ReplicaId(4) });
+    net
+}
+
+fn assert_learned(net: &mut Net) {
     for chunk in 0..4 {
-        assert_eq!(net.content(4, extent(chunk * CHUNK_BYTES, BYTES)), [5; BYTES as usize]);
+        let whole = extent(chunk * CHUNK_BYTES, CHUNK_BYTES);
+        assert!(net.content(4, whole) == net.content(1, whole), "chunk {chunk} differs");
     }
 }
 
 #[test]
+fn a_transfer_falls_back_to_the_other_connection_after_a_disconnect() {
+    let mut net = learning_whole_images();
+    net.lose_image(1, 4);
+    net.await_proposal(SetChange::Promote { replica: ReplicaId(4) });
+    assert_learned(&mut net);
+}
+
+#[test]
 fn entries_do_not_overtake_images_when_the_connection_for_transfers_is_back() {
-    let mut net = Net::new(&[LARGE; 4], 1);
-    for chunk in 0..4 {
-        assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BYTES), 5), Reply::Done(_)));
-    }
-    net.destage(1);
-    net.commit(|r| r.learners.push(member(4)));
+    let mut net = learning_whole_images();
     net.lose_image(1, 4);
     net.pass_image(1, 4);
     assert!(matches!(net.write(extent(0, BYTES), 6), Reply::Done(_)));
     net.run_for(std::time::Duration::from_millis(200));
     net.reconnect();
     net.await_proposal(SetChange::Promote { replica: ReplicaId(4) });
-    for (chunk, byte) in [6, 5, 5, 5].into_iter().enumerate() {
-        let found = net.content(4, extent(chunk as u64 * CHUNK_BYTES, BYTES));
-        assert_eq!(found, [byte; BYTES as usize]);
-    }
+    assert_eq!(net.content(4, extent(0, BYTES)), [6; BYTES as usize]);
+    assert_learned(&mut net);
 }
 
 /// Server 3 has three chunks in its slots and a little of three others in its journal.
@@ -234,7 +240,6 @@ fn caught_up(net: &mut Net) -> u64 {
         !net.shard(3).replicas.owned.contains_key(&damaged),
         "an operator may need it as it is"
     );
-    let before = net.history.len();
     net.commit(|r| r.learners.extend(r.former.pop()));
     assert!(net.shard(3).replicas.owned[&damaged].replica.is_being_filled());
     net.await_proposal(SetChange::Promote { replica: damaged });
@@ -242,7 +247,9 @@ fn caught_up(net: &mut Net) -> u64 {
         let extent = extent(chunk * CHUNK_BYTES, BYTES);
         assert_eq!(net.content(3, extent), vec![byte; BYTES as usize], "chunk {chunk}");
     }
-    (net.history.len() - before) as u64 / CHUNK_BYTES
+    let totals = net.shard(1).streams.sender.report(&[damaged.0]);
+    let saved = totals.zero_bytes + totals.deduplicated_bytes + totals.compressed_bytes;
+    (totals.sent_bytes + saved) / CHUNK_BYTES
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Transfers at feature level 1, which are compressed and deduplicated.
+//! Compression and deduplication of transfers.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, extent, member};
-use crate::shard::ShardCommand;
 
 const MIB: u64 = CHUNK_BYTES;
 /// Allowance for headers, hashes and checksums per chunk.
@@ -23,13 +22,13 @@ fn chunk(number: u64) -> Extent {
 }
 
 /// Incompressible data.
-fn noise(seed: u8) -> Vec<u8> {
+pub(super) fn noise(seed: u8) -> Vec<u8> {
     let mut data = vec![0; MIB as usize];
     blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut data);
     data
 }
 
-fn write(net: &mut Net, number: u64, data: Vec<u8>) {
+pub(super) fn write(net: &mut Net, number: u64, data: Vec<u8>) {
     let extent = extent(number * MIB, data.len() as u64);
     let reply = net.ask(Action::Write { extent, data: Payload::new(extent, data.into()) });
     assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
@@ -37,9 +36,8 @@ fn write(net: &mut Net, number: u64, data: Vec<u8>) {
 }
 
 /// Server 1 has `chunks`, and server 2 has just become a learner.
-fn learning(level: u32, chunks: impl IntoIterator<Item = Vec<u8>>) -> Net {
+fn learning(chunks: impl IntoIterator<Item = Vec<u8>>) -> Net {
     let mut net = Net::new(&[256 * MIB; 2], 1);
-    net.shard(1).command(ShardCommand::FeatureLevel(level));
     for (number, data) in (0..).zip(chunks) {
         write(&mut net, number, data);
     }
@@ -79,7 +77,7 @@ fn mixed() -> Vec<Vec<u8>> {
 
 #[test]
 fn a_stream_saves_zeroes_duplicates_and_compressible_data() {
-    let mut net = learning(1, mixed());
+    let mut net = learning(mixed());
     let totals = finish(&mut net, 9);
     assert_eq!((totals.zero_bytes, totals.deduplicated_bytes), (MIB + MIB / 2, MIB));
     assert!((MIB - 4096..MIB).contains(&totals.compressed_bytes), "{totals:?}");
@@ -88,28 +86,21 @@ fn a_stream_saves_zeroes_duplicates_and_compressible_data() {
     let on_the_wire = net.history.len() as u64;
     assert!((totals.sent_bytes..totals.sent_bytes + MIB / 8).contains(&on_the_wire));
 
-    let mut again = learning(1, mixed());
+    let mut again = learning(mixed());
     finish(&mut again, 9);
     assert!(net.history == again.history, "streams are not deterministic");
 }
 
 #[test]
 fn a_stream_needs_no_bulk_connection() {
-    let mut net = learning(1, (0..24).map(noise).chain([vec![0; MIB as usize]]));
+    let mut net = learning((0..24).map(noise).chain([vec![0; MIB as usize]]));
     net.lose_image(1, 2);
     assert_eq!(finish(&mut net, 25).zero_bytes, MIB);
 }
 
 #[test]
-fn no_stream_is_used_at_feature_level_0() {
-    let totals = finish(&mut learning(0, mixed()), 9);
-    assert_eq!(totals, StreamTotals { sent_bytes: totals.sent_bytes, ..Default::default() });
-    assert!(totals.sent_bytes > 9 * MIB, "{totals:?}");
-}
-
-#[test]
 fn a_stream_resumes_after_the_learner_restarts() {
-    let mut net = learning(1, (0..24).map(noise));
+    let mut net = learning((0..24).map(noise));
     run_until_stored(&mut net, 8);
     let stored = net.shard(2).store.contents.chunk_table(ReplicaId(2)).len() as u64;
     assert!(stored < 24, "the transfer is already complete");
@@ -123,7 +114,7 @@ fn a_stream_resumes_after_the_learner_restarts() {
 
 #[test]
 fn a_stream_uses_only_the_unchanged_blocks_of_an_indexed_chunk() {
-    let mut net = learning(1, (0..24).chain([0]).map(noise));
+    let mut net = learning((0..24).chain([0]).map(noise));
     run_until_stored(&mut net, 1);
     assert!(matches!(net.write(extent(4096, 512), 9), Reply::Done(_)));
     assert!(!net.shard(2).store.contents.holds(ReplicaId(2), 24), "the duplicate has been sent");
@@ -132,7 +123,7 @@ fn a_stream_uses_only_the_unchanged_blocks_of_an_indexed_chunk() {
 
 #[test]
 fn a_returning_replica_receives_only_the_blocks_that_differ() {
-    let mut net = learning(1, (0..8).map(noise));
+    let mut net = learning((0..8).map(noise));
     finish(&mut net, 8);
     net.destage(2);
     net.stop(ServerId(2));
@@ -151,7 +142,7 @@ fn a_returning_replica_receives_only_the_blocks_that_differ() {
 
 #[test]
 fn writes_do_not_overtake_a_held_image_and_lost_replies_only_cost_bytes() {
-    let mut net = learning(1, (1..=24).map(|byte| vec![byte; MIB as usize]));
+    let mut net = learning((1..=24).map(|byte| vec![byte; MIB as usize]));
     run_until_stored(&mut net, 2);
     net.hold_up(ServerId(2), ServerId(1));
     net.run_for(Duration::from_millis(100));

@@ -15,7 +15,6 @@ use std::{
 use tidewater_proto::{
     entry::{Change, Payload},
     erasure::ChunkSet,
-    feature_level::{BASE, RELEASE_0_2, RELEASE_0_4},
     frame::Frame,
     ids::{ReplicaId, SegmentId, VolumeId},
     peer::Action,
@@ -163,16 +162,6 @@ impl Tiering {
         }
     }
 
-    fn export(&self, cx: &Context<'_>, segment: SegmentId, now: Duration) -> Option<Vec<u8>> {
-        if cx.local.feature_level >= RELEASE_0_4 {
-            self.policy.export_with_pieces(key(segment), now)
-        } else if cx.local.feature_level >= RELEASE_0_2 {
-            self.policy.export_with_history(key(segment), now)
-        } else {
-            self.policy.export(key(segment), now)
-        }
-    }
-
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
     pub(super) fn applied(&mut self, cx: &Context<'_>, id: ReplicaId, change: &Change<Payload>) {
@@ -254,9 +243,6 @@ impl Tiering {
         pieces::shrink(&mut self.policy, cx);
         let surveys = self.policy.surveys();
         self.policy.tick(now, cx);
-        if cx.local.feature_level == BASE {
-            return;
-        }
         for _ in 0..cx.replicas.burst(*cx.ticks) {
             self.share_heat(cx, now);
         }
@@ -297,7 +283,7 @@ impl Tiering {
         let Some(segment) = self.unshared.next(now, SHARE_PERIOD) else { return };
         self.unsaved.insert(segment);
         let Some(record) = cx.replicas.records.get(&segment) else { return };
-        let Some(records) = self.export(cx, segment, now) else { return };
+        let Some(records) = self.policy.export_with_pieces(key(segment), now) else { return };
         let (volume, index) = key(segment);
         let frame = Frame::Heat(Box::new(rpc::HeatBody { volume, index, records: records.into() }));
         for other in record.members.iter().chain(&record.learners) {
@@ -321,7 +307,7 @@ impl Tiering {
         }
         if let Some(segment) = unsaved.next(now, SAVE_PERIOD).filter(|_| is_tiered)
             && let Some(&replica) = cx.replicas.by_segment.get(&segment)
-            && let Some(records) = self.export(cx, segment, now)
+            && let Some(records) = self.policy.export_with_pieces(key(segment), now)
         {
             cx.destaging.save_heat(cx.contents, replica, records);
         }

@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, geometry::CHUNK_BYTES, ids::ReplicaId};
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
 use super::Context;
 use crate::{
@@ -146,7 +146,7 @@ impl Scrub {
         if self.checkpoint.is_none_or(|age| pass.age >= age + period) {
             self.checkpoint = Some(pass.age);
             pass.remaining_bytes = cx.contents.chunks_after(self.last) * CHUNK_BYTES;
-            if let Some(last) = self.last.filter(|_| cx.local.feature_level >= SEGMENT_PLANNING) {
+            if let Some(last) = self.last {
                 let is_full_pass = self.is_full_pass;
                 let age_ms = pass.age.as_millis() as u64;
                 let row = ScrubRow { last, is_full_pass, age_ms, saved_at_us: now.0 };

@@ -262,7 +262,7 @@ impl Blocks {
     ) -> Need {
         let chunk = change.chunk;
         let header = table.index();
-        if header.is_damaged() || header.blocks == 0 && !context.may_use_blocks {
+        if header.is_damaged() {
             return Need::Version;
         }
         let Some(upto) = table.newest() else { return Need::Nothing };

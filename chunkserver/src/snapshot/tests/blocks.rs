@@ -53,7 +53,7 @@ fn concurrent_writes_share_two_entries_and_wait_for_no_commit() {
     assert_eq!(entries, [(PACK_CHUNKS.start, 3), (INDEX_CHUNKS.start, 1), (0, 1), (1, 1), (2, 1)]);
     model.drain();
     assert_eq!(model.usage().exclusive[&snapshot], 4);
-    let changed = model.map(LIVE, Some(snapshot), true).into_iter().step_by(8);
+    let changed = model.map(LIVE, Some(snapshot)).into_iter().step_by(8);
     assert!((0..).zip(changed).filter(|(_, is)| *is).map(|(at, _)| at).eq([3, 300, 600, 700]));
     model.finish();
 }
@@ -90,13 +90,13 @@ fn a_trim_preserves_only_the_blocks_that_it_changes() {
         let first = model.take_snapshot();
         model.run(trim.clone());
         assert_eq!(model.usage().held, 0);
-        assert!(!model.map(LIVE, Some(first), true).contains(&true));
+        assert!(!model.map(LIVE, Some(first)).contains(&true));
 
         // The block is known to be zero only for the first snapshot.
         model.run(write(block(100), 2));
         let second = model.take_snapshot();
         model.run(trim);
-        let changed = model.map(LIVE, Some(second), true).into_iter().step_by(8);
+        let changed = model.map(LIVE, Some(second)).into_iter().step_by(8);
         assert!((0..).zip(changed).filter(|(_, is)| *is).map(|(at, _)| at).eq([100]));
         model.finish();
     }
@@ -232,7 +232,7 @@ fn a_damaged_index_fails_only_reads_of_the_snapshots_that_it_may_cover() {
         let diff = Action::MapSnapshot { snapshot: new, since: Some(old), extent: block(0) };
         model.now.0 += 2_000_000;
         model.run(Action::ReadSnapshot { snapshot: old, extent: block(0) });
-        assert_eq!(model.query(&diff, true), Reply::Refused(Refusal::Corrupt));
+        assert_eq!(model.query(&diff), Reply::Refused(Refusal::Corrupt));
 
         model.delete(old);
         model.drain();
@@ -254,9 +254,8 @@ fn a_copy_that_began_before_a_cut_is_void_without_payload_too() {
     cut_during_copy(true);
 }
 
-fn cut_during_copy(may_copy: bool) {
+fn cut_during_copy(is_without_payload: bool) {
     let (mut model, old) = with_snapshot();
-    model.may_copy = may_copy;
     scatter(&mut model, 0, 3, 2);
     model.ask(write(block(3), 3));
     model.settle();
@@ -269,12 +268,16 @@ fn cut_during_copy(may_copy: bool) {
     assert_eq!(model.refusals, [Refusal::Corrupt]);
     model.ask(write(block(1), 4));
     model.settle();
-    if may_copy {
+    if is_without_payload {
         let (owner, action) = model.unsequenced.pop().unwrap();
         model.replica.log.push_back((None, change_of(action)));
         model.commit();
         model.replies.push((owner, Reply::Done(Position::default())));
     } else {
+        // The replica refuses to copy a coded chunk, so the primary reads it.
+        model.replica.coded.insert(0);
+        model.sequence();
+        model.settle();
         model.sequence();
     }
     let delayed_copy = std::mem::take(&mut model.replies);
@@ -320,21 +323,6 @@ fn a_lost_pack_is_an_error() {
 }
 
 #[test]
-fn a_restarted_shard_follows_the_header_and_not_its_feature_level() {
-    let (mut model, _) = with_snapshot();
-    model.may_use_blocks = false;
-    model.run(write(block(5), 2));
-    assert_eq!((versions(&model), model.packs()), (1, 0));
-    model.may_use_blocks = true;
-    model.run(write(block(300), 2));
-    model.may_use_blocks = false;
-    model.fail_over();
-    model.run(write(block(600), 2));
-    assert_eq!((versions(&model), model.packs()), (1, 1));
-    model.finish();
-}
-
-#[test]
 fn an_aligned_write_to_a_clone_is_one_entry_and_an_unaligned_one_copies_its_edges() {
     let mut model = Model::without_faults(2);
     model.run(write(block(0), 1));
@@ -368,16 +356,4 @@ fn a_snapshot_read_repeats_a_block_that_is_copied_up_meanwhile() {
     model.replies = delayed;
     model.drain();
     assert_eq!(model.verified, 1);
-}
-
-#[test]
-fn a_released_client_leaves_no_chunk_partly_inherited() {
-    let mut model = Model::without_faults(2);
-    model.run(write(block(0), 1));
-    for number in [1, 300] {
-        model.ask_as(write(block(number), 2), false);
-    }
-    model.drain();
-    assert_eq!(model.replica.inherited().partial_chunks(), 0);
-    model.finish();
 }

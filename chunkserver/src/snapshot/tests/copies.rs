@@ -107,8 +107,8 @@ fn reads_and_maps_of_a_snapshot_are_exact_while_its_copy_is_uncommitted() {
     let read_of_live_chunk = std::mem::take(&mut model.unsequenced);
     model.ask(overwrite(0));
     turn(&mut model);
-    assert!(model.map(snapshot, None, true)[0]);
-    assert!(model.map(LIVE, Some(snapshot), true)[0]);
+    assert!(model.map(snapshot, None)[0]);
+    assert!(model.map(LIVE, Some(snapshot))[0]);
     model.ask(read);
     turn(&mut model);
     assert_eq!(log(&model), ["table", "write"], "the read waits only for the copy");
@@ -188,19 +188,6 @@ fn a_coded_chunk_is_read_and_written_within_the_memory_budget() {
 }
 
 #[test]
-fn copies_without_payload_begin_at_level_5() {
-    let (mut model, _) = with_snapshot(0);
-    model.may_copy = false;
-    model.ask(overwrite(0));
-    model.settle();
-    model.may_copy = true;
-    model.run(overwrite(1));
-    assert_eq!(model.replica.copies, 1);
-    assert_eq!(versions(&model), 2);
-    model.finish();
-}
-
-#[test]
 fn small_writes_and_partly_inherited_chunks_are_preserved_by_block() {
     let (mut plain, _) = with_snapshot(0);
     plain.run(write(Extent::of_blocks(5..6), 9));
@@ -237,5 +224,5 @@ fn a_full_disk_refuses_copies_but_trims_zeroes_and_deletes_snapshots() {
 fn a_client_cannot_request_a_copy() {
     let (mut model, _) = with_snapshot(0);
     let copy = Action::Copy { from: 0, to: FIRST_VERSION };
-    assert_eq!(model.query(&copy, true), Reply::Refused(Refusal::Invalid));
+    assert_eq!(model.query(&copy), Reply::Refused(Refusal::Invalid));
 }

@@ -4,10 +4,17 @@ mod blocks;
 mod copies;
 mod model;
 
-use rand::Rng as _;
-use tidewater_proto::{geometry::BLOCK_BYTES, ids::VolumeId, peer::Reply, snapshot::Origin};
+use std::ops::Range;
 
-use self::model::{Model, Owner, write};
+use rand::Rng as _;
+use tidewater_proto::{
+    geometry::{BLOCK_BYTES, SECTOR_BYTES},
+    ids::VolumeId,
+    peer::Reply,
+    snapshot::Origin,
+};
+
+use self::model::{CHUNK, Model, Owner, copy_up, write};
 use super::{
     index::{Place, Record},
     table::IndexHeader,
@@ -39,7 +46,6 @@ pub(crate) fn area_of_holes(snapshots: u64, blocks: u32) -> Vec<(Extent, Payload
     area.collect()
 }
 
-/// A quarter of the runs each stay below feature level 4, rise through it to level 5, rise from 4 to 5, and start at 5.
 #[test]
 fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing() {
     let first = tidewater_proto::testing::seed() % (1 << 48) * 64;
@@ -50,9 +56,7 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
         println!("seed {seed}");
         let mut model = Model::new(seed);
         model.replica.is_hard_disk = seed % 7 == 0;
-        for step in 0..2_000 {
-            model.may_use_blocks = [false, step > 700, true, true][seed as usize / 8 % 4];
-            model.may_copy = [false, step > 1_400, step > 1_000, true][seed as usize / 8 % 4];
+        for _ in 0..2_000 {
             model.step(true);
         }
         verified += model.verified;
@@ -64,19 +68,18 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
     assert!(copies > 100, "only {copies} copies without payload");
 }
 
-/// A block is inherited only once, so this test needs many short runs. Half of them get the inherited map midway.
+/// A block is inherited only once, so this test needs many short runs. The first change installs the inherited map.
 #[test]
-fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
-    let mut replaced = 0;
+fn ending_inheritance_is_atomic_in_every_log_prefix() {
+    let mut copied_up = 0;
     let mut partial = 0;
     for seed in (0..1_024).filter(|seed| seed & 2 == 2) {
         println!("seed {seed}");
         let mut model = Model::new(seed);
-        // Half of the runs begin with snapshots that inherit every chunk.
-        (0..seed / 8 % 2 * 100).for_each(|_| model.step(false));
-        for step in 0..250 {
-            model.may_use_blocks = seed & 16 == 16 && step >= seed / 32 * 2;
-            model.step(true);
+        // Half of the runs begin with snapshots and copy-ups of whole chunks, which need no inherited map.
+        let first_change = seed / 8 % 2 * 150;
+        for step in 0..first_change + 250 {
+            model.step(step >= first_change);
             let state = &model.state;
             let is_copying = !state.copies().is_idle() || state.is_changing_inheritance();
             if is_copying && model.random.random_ratio(1, 12) {
@@ -85,46 +88,68 @@ fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
         }
         partial += model.replica.inherited().partial_chunks();
         model.finish();
-        replaced += model.replaced;
+        copied_up += model.copied_up;
     }
-    assert!(replaced > 100, "only {replaced} requests replaced inherited chunks");
+    assert!(copied_up > 100, "only {copied_up} chunks were copied up without the map");
     assert!(partial > 50, "only {partial} chunks stayed partly inherited");
 }
 
 #[test]
-fn clearing_a_segment_takes_at_most_three_entries() {
-    for (may_use_blocks, is_written, expected) in
-        [(false, false, 1), (false, true, 3), (true, true, 1)]
-    {
-        let mut model = Model::without_faults(2);
-        model.may_use_blocks = may_use_blocks;
-        if is_written {
-            model.ask(write(chunks_extent(1, 1), 1));
-        }
-        model.quiesce();
-        model.ask(Action::Zero { extent: chunks_extent(0, TABLE_CHUNK), discard: true });
-        let mut entries = 0;
-        for _ in 0..20 {
-            model.settle();
-            model.sequence();
-            entries += model.replica.log.len();
-            model.commit();
-        }
-        assert_eq!((entries, model.replica.chunks()), (expected, vec![TABLE_CHUNK]));
-        assert!(model.state.is_idle());
-        let table = model.state.store().table();
-        assert!(!inherit::inherits_any(table, chunks_extent(0, TABLE_CHUNK), &model.replica));
+fn clearing_a_segment_takes_one_entry() {
+    let mut model = Model::without_faults(2);
+    model.run(write(chunks_extent(1, 1), 1));
+    model.ask(Action::Zero { extent: chunks_extent(0, TABLE_CHUNK), discard: true });
+    let mut entries = 0;
+    for _ in 0..20 {
+        model.settle();
+        model.sequence();
+        entries += model.replica.log.len();
+        model.commit();
     }
+    assert_eq!((entries, model.replica.chunks()), (1, vec![TABLE_CHUNK]));
+    assert!(model.state.is_idle());
+    let table = model.state.store().table();
+    assert!(!inherit::inherits_any(table, chunks_extent(0, TABLE_CHUNK), &model.replica));
+}
+
+/// A clone without an inherited map, which has stored its table and chunk 0.
+fn clone_without_map() -> Model {
+    let mut model = Model::without_faults(2);
+    model.run(copy_up(chunks_extent(0, 1)));
+    assert_eq!(model.replica.chunks(), [0, TABLE_CHUNK]);
+    assert!(!model.replica.inherited().is_installed());
+    model
+}
+
+/// Starts a new primary after its predecessor has acknowledged a change that fills `chunks` with `byte`. Checks the contents
+/// before and after a write has installed the inherited map.
+fn check_successor(mut model: Model, chunks: Range<usize>, byte: u8) {
+    const SECTORS: usize = CHUNK / SECTOR_BYTES as usize;
+    let mut live = model.live().clone();
+    live[chunks.start * SECTORS..chunks.end * SECTORS].fill(byte);
+    model.history.push(live);
+    model.fail_over();
+    model.check_contents();
+    model.run(write(Extent::of_blocks(2 * BLOCKS..2 * BLOCKS + 1), 3));
+    assert!(model.replica.inherited().is_installed());
+    model.finish();
 }
 
 #[test]
-fn below_level_2_inherited_chunks_are_copied_up() {
-    let mut model = Model::new(2);
-    model.quiesce();
-    let zero = Action::Zero { extent: chunks_extent(0, 1), discard: true };
-    let mut context =
-        Context { may_replace: false, may_use_blocks: false, ..Context::new(&model.replica, 1) };
-    assert_eq!(model.state.judge(&zero, &mut context), GateDecision::Answer(Reply::Inherited));
+fn a_successor_completes_the_overwrite_of_an_older_primary() {
+    let mut model = clone_without_map();
+    model.replica.chunks.insert(1, vec![7; CHUNK]);
+    check_successor(model, 1..2, 7);
+}
+
+#[test]
+fn a_successor_completes_the_clear_of_an_older_primary() {
+    let mut model = clone_without_map();
+    let header = model.replica.chunks.get_mut(&TABLE_CHUNK).unwrap();
+    // The bits of the own chunks 0 and 1, and the range that remains to be zeroed.
+    header[32] = 0b11;
+    header[BLOCK - 8..BLOCK].copy_from_slice(&[0, 0, 0, 0, 2, 0, 0, 0]);
+    check_successor(model, 0..2, 0);
 }
 
 #[test]
@@ -201,7 +226,7 @@ fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
     table.add_snapshot(7, 1);
     table.preserve(0, Some(TABLE_CHUNK + 1), false);
     let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
-    assert_eq!(model.query(&map, true), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
+    assert_eq!(model.query(&map), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
 }
 
 #[test]
@@ -262,14 +287,17 @@ fn inherited_versions_and_the_zeroing_range_are_encoded() {
     table.set_own(1);
     table.add_snapshot(7, 1);
     table.preserve(2, Some(TABLE_CHUNK + 1), true);
-    let header = table.cleared_header(1..3);
-    table.clear(1..3);
-    table.take_dirty();
-    let mut bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
-    assert_eq!(bytes[..BLOCK], header);
-    assert_eq!(bytes[BLOCK - 8..BLOCK], [1, 0, 0, 0, 3, 0, 0, 0]);
+    let encode = |table: &Table| -> Vec<u8> {
+        (0..256).flat_map(|block| table.encode_block(block)).collect()
+    };
+    let mut bytes = encode(&table);
     assert_eq!(bytes[3 * BLOCK..][..4], [2, 0, 0, 128]);
+    table.take_dirty();
     assert_eq!(Table::decode(&bytes), Some(table));
+    bytes[BLOCK - 8..BLOCK].copy_from_slice(&[1, 0, 0, 0, 3, 0, 0, 0]);
+    let decoded = Table::decode(&bytes).unwrap();
+    assert_eq!(decoded.zeroing(), 1..3);
+    assert!(encode(&decoded) == bytes);
     bytes[BLOCK - 2] = 1;
     assert_eq!(Table::decode(&bytes), None);
 }

@@ -79,15 +79,14 @@ pub(super) fn change_of(action: Action<Payload>) -> Change<Payload> {
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     action: Action<Payload>,
-    has_block_maps: bool,
     /// The length of the volume's history when the request was made.
     since: usize,
 }
 
 pub(super) enum Owner {
     Step(Step),
-    /// The entry at which a client's change takes effect, and the step that awaits its reply.
-    Client(Request, Option<Step>),
+    /// The entry at which a client's change takes effect.
+    Client(Request),
     Reader(Probe, Request),
 }
 
@@ -201,13 +200,10 @@ pub(super) struct Model {
     prepares: bool,
     /// The shard has a turn free for the preparation of a cut.
     pub(super) may_prepare: bool,
-    pub(super) may_use_blocks: bool,
-    /// Together with `may_use_blocks`, stands for feature level 5.
-    pub(super) may_copy: bool,
     pub(super) budget: usize,
     pub(super) verified: usize,
-    /// Inherited chunks that were overwritten or cleared without a copy-up and without the inherited map.
-    pub(super) replaced: usize,
+    /// Chunks that were copied up without the inherited map.
+    pub(super) copied_up: usize,
     /// The refusals that clients have received, apart from `Busy`.
     pub(super) refusals: Vec<Refusal>,
 }
@@ -240,11 +236,9 @@ impl Model {
             space: Space::Faulty,
             prepares: seed & 4 == 4,
             may_prepare: true,
-            may_use_blocks: true,
-            may_copy: true,
             budget: 512,
             verified: 0,
-            replaced: 0,
+            copied_up: 0,
             refusals: Vec::new(),
         }
     }
@@ -261,13 +255,9 @@ impl Model {
         self.space == Space::Faulty && self.random.random_ratio(1, 8)
     }
 
-    /// Queues the request of a current client.
+    /// Queues a client's request.
     pub(super) fn ask(&mut self, action: Action<Payload>) {
-        self.ask_as(action, true);
-    }
-
-    pub(super) fn ask_as(&mut self, action: Action<Payload>, has_block_maps: bool) {
-        self.waiting.push(Request { action, has_block_maps, since: self.history.len() });
+        self.waiting.push(Request { action, since: self.history.len() });
     }
 
     /// Runs one request to its end.
@@ -281,10 +271,8 @@ impl Model {
         call: impl FnOnce(&mut SegmentSnapshots, &mut Context<'_>) -> T,
     ) -> T {
         self.state.configure(self.now, &self.record);
-        let may_use_blocks = self.may_use_blocks || self.replica.tail.is_installed();
-        let mut context = Context { may_use_blocks, ..Context::new(&self.replica, self.budget) };
+        let mut context = Context::new(&self.replica, self.budget);
         context.may_prepare = self.may_prepare;
-        context.may_copy = self.may_copy && self.may_use_blocks;
         if self.space == Space::Faulty {
             context.may_prepare &= self.random.random_ratio(1, 2);
             context.granted_records *= usize::from(self.random.random_ratio(1, 2));
@@ -336,10 +324,7 @@ impl Model {
         let now = self.now;
         self.call(|state, context| state.advance(now, context));
         for request in std::mem::take(&mut self.waiting) {
-            let verdict = self.call(|state, context| {
-                context.has_block_maps = request.has_block_maps;
-                state.judge(&request.action, context)
-            });
+            let verdict = self.call(|state, context| state.judge(&request.action, context));
             self.execute(request, verdict);
         }
         self.state.end_pass();
@@ -358,34 +343,17 @@ impl Model {
             // A write may wait in the replica: for space, a thaw or a compare-and-write.
             GateDecision::Pass if self.is_faulty() || self.is_faulty() => {
                 let action = request.action.clone();
-                self.unsequenced.push((Owner::Client(request, None), action));
+                self.unsequenced.push((Owner::Client(request), action));
             }
             GateDecision::Pass => {
                 let change = change_of(request.action.clone());
-                self.replica.append(Some(Owner::Client(request, None)), change);
+                self.replica.append(Some(Owner::Client(request)), change);
             }
-            GateDecision::Substitute(step, io) => self.substitute(request, step, io),
             GateDecision::Wait => self.waiting.push(request),
             GateDecision::Answer(reply) => self.answered(&request, reply),
             GateDecision::Probe(probe, io) => {
                 self.unsequenced.push((Owner::Reader(probe, request), io));
             }
-        }
-    }
-
-    fn substitute(&mut self, request: Request, step: Step, io: Action<Payload>) {
-        if step == Step::Clear {
-            self.refuse_unsequenced();
-        }
-        if self.is_faulty() {
-            self.waiting.push(request);
-            return self.reply(Owner::Step(step), Reply::Refused(Refusal::Busy));
-        }
-        self.replaced += 1;
-        let waits = self.record.durability == Durability::Sync;
-        self.replica.append(Some(Owner::Client(request, waits.then_some(step))), change_of(io));
-        if !waits {
-            self.reply(Owner::Step(step), Reply::Done(Position::default()));
         }
     }
 
@@ -435,12 +403,11 @@ impl Model {
                     // One sector stands for a hole.
                     let len = if chunk + 1 < CHUNKS { CHUNK_BYTES } else { SECTOR_BYTES };
                     let extent = Extent::stored(u64::from(chunk) * CHUNK_BYTES, len).unwrap();
-                    self.ask_as(copy_up(extent), request.has_block_maps);
+                    self.ask(copy_up(extent));
                 }
                 self.waiting.push(request.clone());
             }
             (_, Reply::InheritedEdges) => {
-                assert!(request.has_block_maps, "a released client cannot decode this reply");
                 for block in extent.edge_blocks() {
                     self.ask(copy_up(Extent::of_blocks(block..block + 1)));
                 }
@@ -453,7 +420,7 @@ impl Model {
     fn reply(&mut self, owner: Owner, reply: Reply) {
         let now = self.now;
         match owner {
-            Owner::Step(step) | Owner::Client(_, Some(step)) => {
+            Owner::Step(step) => {
                 self.call(|state, context| state.done(now, step, reply, context));
             }
             Owner::Reader(probe, request) => {
@@ -461,7 +428,7 @@ impl Model {
                     self.call(|state, cx| state.probed(&request.action, probe, reply, cx));
                 self.execute(request, verdict);
             }
-            Owner::Client(_, None) => {}
+            Owner::Client(_) => {}
         }
     }
 
@@ -496,6 +463,7 @@ impl Model {
         if matches!(step, Step::Fill { .. }) && !self.replica.tail.covers(extent_of(&io).unwrap()) {
             return self.reply(owner, Reply::Differs);
         }
+        self.copied_up += usize::from(matches!(step, Step::CopyUp { .. }));
         let is_early = step.ends_when_sequenced() && !self.is_faulty();
         if self.record.durability == Durability::Sync && !is_early {
             return self.replica.append(Some(owner), change_of(io));
@@ -522,7 +490,7 @@ impl Model {
     pub(super) fn commit(&mut self) {
         let Some((owner, change)) = self.replica.log.pop_front() else { return };
         self.replica.apply(&change);
-        if let Some(Owner::Client(Request { action, .. }, _)) = &owner {
+        if let Some(Owner::Client(Request { action, .. })) = &owner {
             let byte = if let Action::Write { data, .. } = action { data.data[0] } else { 0 };
             let mut live = self.live().clone();
             let changed = sectors(extent_of(action).unwrap());
@@ -544,10 +512,7 @@ impl Model {
     pub(super) fn fail_over_with(&mut self, surviving: usize) {
         self.replica.log.truncate(surviving);
         for (owner, _) in &mut self.replica.log {
-            match owner {
-                Some(Owner::Client(_, step)) => *step = None,
-                _ => *owner = None,
-            }
+            owner.take_if(|owner| !matches!(owner, Owner::Client(_)));
         }
         while !self.replica.log.is_empty() {
             self.commit();
@@ -609,17 +574,16 @@ impl Model {
         let extent = self.random_extent();
         let chunk = self.random.random_range(0..CHUNKS);
         let snapshot = self.snapshots.keys().copied().choose(&mut self.random);
-        let has_block_maps = self.random.random_ratio(7, 8);
         match (self.random.random_range(0..200), snapshot) {
             (0..22, _) if !writes => {}
             (0..17, _) => {
                 let byte = self.random.random_range(0..PARENT_BYTE);
-                self.ask_as(write(extent, byte), has_block_maps);
+                self.ask(write(extent, byte));
             }
-            (17..20, _) => self.ask_as(Action::Zero { extent, discard: true }, has_block_maps),
+            (17..20, _) => self.ask(Action::Zero { extent, discard: true }),
             (20..22, _) => {
                 let extent = chunks_extent(chunk, self.random.random_range(1..=CHUNKS - chunk));
-                self.ask_as(Action::Zero { extent, discard: true }, has_block_maps);
+                self.ask(Action::Zero { extent, discard: true });
             }
             (22..34, Some(snapshot)) => self.ask(Action::ReadSnapshot { snapshot, extent }),
             (34..38, _) if self.record.snapshots.cut.is_none() => drop(self.begin_cut()),
@@ -631,6 +595,9 @@ impl Model {
             (42..48, _) => self.ask(Action::Read { extent }),
             (50, _) => self.replica.coded = BTreeSet::from([chunk]),
             (51, _) => self.replica.coded.clear(),
+            (52..56, _) if self.record.snapshots.origin.is_clone() => {
+                self.ask(copy_up(chunks_extent(chunk, 1)));
+            }
             (52..160, _) => (0..3).for_each(|_| self.sequence()),
             _ => (0..2).for_each(|_| self.commit()),
         }
@@ -662,16 +629,13 @@ impl Model {
     }
 
     /// Answers a request that only consults the table and the index.
-    pub(super) fn query(&mut self, action: &Action<Payload>, has_block_maps: bool) -> Reply {
+    pub(super) fn query(&mut self, action: &Action<Payload>) -> Reply {
         loop {
-            let verdict = self.call(|state, context| {
-                context.has_block_maps = has_block_maps;
-                match state.judge(action, context) {
-                    GateDecision::Probe(probe, _) => {
-                        state.probed(action, probe, Reply::Differs, context)
-                    }
-                    verdict => verdict,
+            let verdict = self.call(|state, context| match state.judge(action, context) {
+                GateDecision::Probe(probe, _) => {
+                    state.probed(action, probe, Reply::Differs, context)
                 }
+                verdict => verdict,
             });
             match verdict {
                 GateDecision::Answer(reply) => return reply,
@@ -682,24 +646,16 @@ impl Model {
     }
 
     /// Runs a `MapSnapshot` query, and returns for each sector whether the reply marks it as stored or changed.
-    pub(super) fn map(
-        &mut self,
-        snapshot: u64,
-        since: Option<u64>,
-        has_block_maps: bool,
-    ) -> Vec<bool> {
+    pub(super) fn map(&mut self, snapshot: u64, since: Option<u64>) -> Vec<bool> {
         let map = Action::MapSnapshot { snapshot, since, extent: chunks_extent(0, CHUNKS) };
-        let Reply::Extents(runs) = self.query(&map, has_block_maps) else { panic!("{map:?}") };
-        assert!(
-            has_block_maps || runs.iter().all(|(bytes, _)| (*bytes as usize).is_multiple_of(CHUNK))
-        );
+        let Reply::Extents(runs) = self.query(&map) else { panic!("{map:?}") };
         let runs = runs.into_iter().map(|(bytes, marked)| vec![marked; bytes as usize / SECTOR]);
         runs.collect::<Vec<_>>().concat()
     }
 
     pub(super) fn usage(&mut self) -> Usage {
         let ask = Action::ReadSnapshot { snapshot: BLOCK_USAGE, extent: Extent::of_blocks(0..1) };
-        let Reply::Data(block) = self.query(&ask, true) else { panic!("no usage") };
+        let Reply::Data(block) = self.query(&ask) else { panic!("no usage") };
         Usage::decode(&block.data).unwrap()
     }
 
@@ -712,15 +668,10 @@ impl Model {
         let live = self.live().clone();
         let is_clone = self.record.snapshots.origin.is_clone();
         for (snapshot, old) in self.snapshots.clone() {
-            let has_block_maps = self.random.random();
-            let changed = self.map(LIVE, Some(snapshot), has_block_maps);
-            let stored = self.map(snapshot, None, has_block_maps);
-            let own = self.map(snapshot, Some(PARENT), has_block_maps);
-            let inherited = if self.may_use_blocks {
-                self.map(snapshot, Some(INHERITED), true)
-            } else {
-                Vec::new()
-            };
+            let changed = self.map(LIVE, Some(snapshot));
+            let stored = self.map(snapshot, None);
+            let own = self.map(snapshot, Some(PARENT));
+            let inherited = self.map(snapshot, Some(INHERITED));
             for (sector, (&old, &new)) in old.iter().zip(&live).enumerate() {
                 let is_parents = is_clone && old == parent_byte(sector);
                 assert!(old == new || changed[sector], "an unseen change of sector {sector}");
@@ -728,7 +679,7 @@ impl Model {
                     old == 0 || stored[sector] || is_parents && !own[sector],
                     "sector {sector}"
                 );
-                assert!(is_parents || inherited.get(sector) != Some(&true), "sector {sector}");
+                assert!(is_parents || !inherited[sector], "sector {sector}");
             }
         }
         let usage = self.usage();

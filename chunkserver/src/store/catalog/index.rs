@@ -4,7 +4,7 @@
 //! stale, so it is trusted only from version 6. Otherwise [`survey`] *audits* the catalog: it reads every row and
 //! compares the index with the chunk rows.
 //!
-//! From version 8, a chunk's next change [splits](patch) its row, and the index row becomes the head. A head cannot be
+//! Every write [splits](patch) a chunk's row, and the index row becomes the head. A head cannot be
 //! derived again, so [`rebuild`] marks a chunk that has lost either half as missing from its replica.
 
 use std::{
@@ -110,9 +110,8 @@ fn try_scan(
     failure.map_or(scanned, Err)
 }
 
-/// A catalog that updates the start-up index whenever a chunk row changes, and that splits chunk rows if the
-/// directory's version allows it. Its callers read and write complete chunk rows. A chunk that has lost half of its row
-/// has an empty row, which is malformed.
+/// A catalog that updates the start-up index whenever a chunk row changes, and that splits chunk rows. Its callers read
+/// and write complete chunk rows. A chunk that has lost half of its row has an empty row, which is malformed.
 ///
 /// Only one thread at a time may write the row of a given chunk.
 #[derive(Debug)]
@@ -203,15 +202,12 @@ impl Catalog for Indexed {
     }
 
     fn write(&self, batch: Batch) -> Result<(), CatalogError> {
-        let may_split = batch.iter().any(|(key, _)| key.starts_with(CHUNK_PREFIX))
-            && version(&*self.0)? >= rows::FORMAT_VERSION_SPLIT;
         let mut out = Batch::with_capacity(2 * batch.len());
         // The stored bodies of these chunks do not survive the batch, so no head may refer to them.
         let mut replaced = BTreeSet::new();
         for (key, mut row) in batch {
             if key.starts_with(CHUNK_PREFIX) {
-                let splittable = row.as_deref().filter(|_| may_split).map(ChunkRow::decode);
-                if let Some(Ok(decoded)) = splittable {
+                if let Some(Ok(decoded)) = row.as_deref().map(ChunkRow::decode) {
                     let stored = if replaced.contains(&key) { None } else { self.0.get(&key)? };
                     let (head, body) = patch::split(&decoded, stored.as_deref());
                     out.push((index_key(&key), Some(head)));
@@ -284,7 +280,7 @@ fn survey_with(
     scan_index: impl FnOnce() -> Result<Vec<SlotLists>, CatalogError>,
 ) -> Result<Survey, CatalogError> {
     let mut used = SlotLists::new();
-    let is_maintained = version(catalog)? > rows::FORMAT_VERSION_BASE;
+    let is_maintained = version(catalog)? >= rows::FORMAT_VERSION_INDEXED;
     // The hashes of the expected and the stored index rows cancel out if the two sets are equal.
     let mut difference = 0;
     let mut is_stale = false;

@@ -29,7 +29,7 @@
 //! with u32 blocks in mixed slots, and for each of these u8 block, u8 block of the slot there, u16 0, u32 slot. A row without such
 //! blocks is of version 1, the only one that format version 1 knew.
 //!
-//! From format version 8, [`Indexed`](super::Indexed) stores a chunk row in two halves, under `c` and `x`.
+//! [`Indexed`](super::Indexed) stores a chunk row in two halves, under `c` and `x`. Rows from before format version 8 are whole.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use bytes::BufMut;
@@ -43,17 +43,11 @@ use tidewater_proto::{
 
 use crate::store::fields::Fields;
 
-/// Version of the whole data directory's format. From version 9, the journal may contain `Copy` entries.
+/// Version of the whole data directory's format. An older directory is converted when a server opens it.
 pub const FORMAT_VERSION: u32 = 9;
-/// First version whose chunk rows may be split into a body and a head.
-pub(crate) const FORMAT_VERSION_SPLIT: u32 = 8;
-/// Version of a directory while the cluster is at feature level 2 or 3.
-pub(crate) const FORMAT_VERSION_EXTENTS: u32 = 7;
-/// Version of a directory while the cluster is at feature level 1.
+/// First version whose start-up index is always current.
 pub(crate) const FORMAT_VERSION_INDEXED: u32 = 6;
-/// Version of a directory while the cluster is at feature level 0.
-pub const FORMAT_VERSION_BASE: u32 = 5;
-/// Oldest readable version. A directory is upgraded to [`FORMAT_VERSION_BASE`] when opened.
+/// Oldest readable version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 const ROW_VERSION: u8 = 1;
 /// Version of a chunk row that lists blocks in mixed slots.

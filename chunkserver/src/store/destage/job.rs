@@ -89,8 +89,6 @@ pub(crate) enum Job {
     Tidy,
     /// Write these blocks to their chunks' own slots.
     Defragment(Vec<Fragmented>),
-    /// Raise the directory's format version.
-    Upgrade(u32),
     /// Complete tier moves.
     Switch(Vec<Staged>),
     /// Return free space to the host.

@@ -21,7 +21,7 @@ use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
 use crate::store::{
     catalog::index::Mapping,
-    catalog::rows::{ChunkRow, FORMAT_VERSION_EXTENTS, Place, Spot},
+    catalog::rows::{ChunkRow, Place, Spot},
     device::{Device, Tier},
     directory::Store,
     extent_slots::{BlockPin, ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots},
@@ -140,8 +140,7 @@ impl Mixed {
         for &place in &places {
             // The index does not record how a slot was filled, so the size of its pieces decides.
             let Slot { tenants, blocks, .. } = &self.slots[&place];
-            let has_extents = store.version() >= FORMAT_VERSION_EXTENTS
-                && *blocks >= tenants.len() * EXTENT_BLOCKS_MIN;
+            let has_extents = *blocks >= tenants.len() * EXTENT_BLOCKS_MIN;
             if has_extents || self.extents.contains(place) {
                 self.change(place, |slot| slot.takes_extents = true);
                 self.extents.recover_live(place);

@@ -226,10 +226,6 @@ impl Destager {
             }
             Job::Tidy => self.tidy(),
             Job::Defragment(reads) => self.defragment(reads),
-            Job::Upgrade(version) => {
-                self.store.upgrade(*version)?;
-                Ok(Report::Written)
-            }
             Job::Release { pass, from } => {
                 self.store.catalog.write(vec![journal_row(self.shard, *from)])?;
                 Ok(Report::Released(*pass))

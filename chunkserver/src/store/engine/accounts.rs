@@ -7,10 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use tidewater_proto::{
-    feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
-    ids::{Position, ReplicaId, Sequence},
-};
+use tidewater_proto::ids::{Position, ReplicaId, Sequence};
 
 use super::{
     Contents, Destaging, Journal, Recovered, Ticket,
@@ -41,8 +38,6 @@ pub(crate) struct Budget {
     pub(crate) promised: u64,
     /// Whether a destage round must empty mixed slots for the other shards.
     pub(crate) has_surplus: bool,
-    /// Whether file system metadata may take new chunks after other writes are refused.
-    pub(crate) has_reserve: bool,
     /// Configured capacity that is unused, and is not in `free` because the file systems cannot provide it.
     pub(crate) unavailable: u64,
 }
@@ -69,10 +64,6 @@ impl SlotCounts {
 pub(crate) struct Accounts {
     store: Arc<Store>,
     account: Account,
-    /// Whether the shard must stay within an equal share of the devices.
-    is_capped: bool,
-    /// Whether all peers understand the announcement of a metadata reserve.
-    has_reserve: bool,
     /// Slots charged for direct overwrites since the claim was last published.
     overwrites: u64,
     reserved: Reservations,
@@ -93,21 +84,12 @@ impl Accounts {
         Self {
             store: store.clone(),
             account: store.pool.account(shard),
-            is_capped: false,
-            has_reserve: false,
             overwrites: 0,
             reserved,
             orphaned,
             held: BTreeMap::new(),
             extent_slots_max: 0,
         }
-    }
-
-    /// Below level 2 the server may return to a release whose shards each count on an equal share. If another shard had
-    /// taken that space, they would accept writes that they cannot destage.
-    pub(super) fn set_feature_level(&mut self, level: u32) {
-        self.is_capped = level < SEGMENT_PLANNING;
-        self.has_reserve = level >= RELEASE_0_2;
     }
 
     /// Charges the second slot that a chunk holds until its overwrite is destaged.
@@ -126,11 +108,7 @@ impl Accounts {
 
     /// The capacity on which this shard draws, in chunks, and the number of shards that do so.
     pub(super) fn limit(&self) -> (u64, u64) {
-        if self.is_capped {
-            (self.store.share_chunks(), 1)
-        } else {
-            (self.store.capacity_chunks(), self.store.shards() as u64)
-        }
+        (self.store.capacity_chunks(), self.store.shards() as u64)
     }
 
     /// Number of chunks that can still be stored: the capacity, less all shards' reserved slots and chunks with data
@@ -142,7 +120,7 @@ impl Accounts {
 
     fn free_beside(&self, used: u64) -> u64 {
         let unclaimed = self.store.capacity_chunks().saturating_sub(self.account.others().slots);
-        unclaimed.min(self.limit().0).saturating_sub(used)
+        unclaimed.saturating_sub(used)
     }
 
     /// Publishes the shard's claim and returns its budget. `uncommitted` is the number of slots promised to
@@ -183,7 +161,6 @@ impl Accounts {
             free: free - denied,
             promised: counts.promised,
             has_surplus: surplus > 0,
-            has_reserve: self.has_reserve,
             unavailable: (self.store.host.shortfall() + denied).saturating_sub(overdrawn),
         }
     }

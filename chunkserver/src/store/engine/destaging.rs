@@ -17,7 +17,6 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     erasure::FragmentDescription,
-    feature_level::{RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, SegmentId, Sequence},
 };
@@ -32,11 +31,7 @@ use crate::store::{
     Device, Execution, Record, Store,
     catalog::{
         Batch, Catalog, CatalogError, Deferred,
-        rows::{
-            FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS, FORMAT_VERSION_INDEXED,
-            FORMAT_VERSION_SPLIT, ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key,
-            write_ages_key,
-        },
+        rows::{ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key, write_ages_key},
     },
     destage::{
         self, BlockRepair, Census, Destager, End, Fragmented, Freeze, Job, Mixed, Put, Round,
@@ -87,8 +82,6 @@ pub(crate) struct Destaging {
     ending: Vec<ReplicaId>,
     compaction: Compaction,
     deferred: Arc<Deferred>,
-    /// Format version of the directory, including a queued upgrade.
-    version: u32,
     /// The devices' count of changes at the last poll.
     service_changes: u64,
     /// The destager waits for other shards or the file system to provide slots.
@@ -140,7 +133,6 @@ impl Destaging {
             ending: Vec::new(),
             compaction,
             deferred,
-            version: store.marker.version,
             service_changes: 0,
             is_starved: false,
             has_failed: false,
@@ -335,22 +327,6 @@ impl Destaging {
     /// Blocks until the [deferred](Self::defer) updates are durable.
     pub(super) fn flush_deferred(&self) -> Result<(), CatalogError> {
         self.deferred.flush(&*self.store.catalog)
-    }
-
-    /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
-    /// catalog's index, large writes use extent slots, and older binaries refuse the directory.
-    pub(super) fn set_feature_level(&mut self, level: u32) {
-        let version = match level {
-            0 => FORMAT_VERSION_BASE,
-            RELEASE_0_4.. => FORMAT_VERSION,
-            RELEASE_0_3 => FORMAT_VERSION_SPLIT,
-            SEGMENT_PLANNING..RELEASE_0_3 => FORMAT_VERSION_EXTENTS,
-            _ => FORMAT_VERSION_INDEXED,
-        };
-        if self.version < version {
-            self.version = version;
-            self.give(Job::Upgrade(version));
-        }
     }
 
     /// Saves an opaque heat summary in the background. It is deleted with the replica.

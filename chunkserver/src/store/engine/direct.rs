@@ -14,7 +14,7 @@ use super::{
 };
 use crate::store::{
     Device, Record, Store,
-    catalog::rows::{FORMAT_VERSION_EXTENTS, Place},
+    catalog::rows::Place,
     destage::spare_chunks,
     extent_slots::{BlockPin, ChunkId, EXTENT_BLOCKS_MIN},
     placement::{DIRECT_UNITS, sole_unit},
@@ -112,10 +112,7 @@ impl DirectWrites<'_> {
         blocks: Range<usize>,
         is_stream: bool,
     ) -> Option<BlockPin> {
-        if self.contents.store.version() < FORMAT_VERSION_EXTENTS
-            || !device.is_quick()
-            || device.is_draining()
-        {
+        if !device.is_quick() || device.is_draining() {
             return None;
         }
         let slots = self.accounts.reserved().extents();

@@ -229,13 +229,6 @@ impl ShardStore {
         self.contents.replicas().keys().copied().chain(self.damaged.ids())
     }
 
-    /// Sets the cluster's feature level, which decides the directory's format version and whether the shard may exceed
-    /// an equal share of the devices.
-    pub fn set_feature_level(&mut self, level: u32) {
-        self.accounts.set_feature_level(level);
-        self.destaging.set_feature_level(level);
-    }
-
     /// See [`Accounts::measure`].
     pub(crate) fn measure(&mut self, uncommitted: u64, replicas: u64) -> Budget {
         self.accounts.measure(&mut self.contents, &self.destaging, uncommitted, replicas)

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    feature_level::{RELEASE_0_3, RELEASE_0_4},
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{ReplicaId, Sequence},
 };
@@ -141,7 +140,7 @@ fn run(driver: &mut Driver, steps: &[Step]) {
 
 /// A driver that has filled both live chunks, and then run `steps`.
 fn after(world: &World, steps: &[Step]) -> Driver {
-    let mut driver = filled(world, RELEASE_0_4);
+    let mut driver = filled(world);
     run(&mut driver, steps);
     driver
 }
@@ -398,16 +397,6 @@ fn only_copies_that_move_data_count_towards_a_round() {
     assert!(driver.store.freeze_wanted());
     discard(&mut driver, 0);
     assert!(!driver.store.freeze_wanted());
-}
-
-#[test]
-fn a_directory_that_may_have_copies_is_closed_to_earlier_releases() {
-    let version = |level| {
-        let world = world();
-        drop(filled(&world, level));
-        world.store().expect("opens").marker.version
-    };
-    assert_eq!([RELEASE_0_3, RELEASE_0_4].map(version), [8, 9]);
 }
 
 fn step() -> impl Strategy<Value = Step> {

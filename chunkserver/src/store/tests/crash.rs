@@ -196,10 +196,10 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
 fn splitting_and_patching_chunk_rows_loses_nothing_at_any_crash() {
     let mut ops = workload();
     ops.truncate(ops.len() * 2 / 3);
-    let upgrade = ops.len() / 4;
+    let unsplit = ops.len() / 4;
+    ops.insert(unsplit, Op::Unsplit);
     let unconverted = world();
-    drop(run(&unconverted, &ops[..upgrade]));
-    ops.insert(upgrade, Op::Upgrade);
+    drop(run(&unconverted, &ops[..=unsplit]));
     let whole = world();
     assert!(!run(&whole, &ops).expect("opens").failed);
     let has_body = |world: &World| {
@@ -213,23 +213,23 @@ fn splitting_and_patching_chunk_rows_loses_nothing_at_any_crash() {
     };
     assert_eq!([&unconverted, &whole].map(has_body), [false, true]);
     println!("{} crash points", whole.clock.ops() - unconverted.clock.ops());
-    for point in unconverted.clock.ops()..=whole.clock.ops() {
+    for point in unconverted.clock.ops() + 1..=whole.clock.ops() {
         crash_at(&world(), point, &ops);
     }
 }
 
 #[test]
 fn tier_moves_lose_nothing_at_any_crash() {
-    crash_during_tier_moves(None);
+    crash_during_tier_moves(false);
 }
 
 #[test]
-fn tier_moves_of_split_rows_lose_nothing_at_any_crash() {
-    crash_during_tier_moves(Some(2));
+fn tier_moves_of_unsplit_rows_lose_nothing_at_any_crash() {
+    crash_during_tier_moves(true);
 }
 
-/// The directory is upgraded before round `upgrade`.
-fn crash_during_tier_moves(upgrade: Option<u64>) {
+/// With `is_converted`, the last moves find the rows as a newly converted directory has them.
+fn crash_during_tier_moves(is_converted: bool) {
     let world = || {
         let mut world = world();
         world.second = Some(SimDisk::new(&world.clock, "second"));
@@ -237,7 +237,6 @@ fn crash_during_tier_moves(upgrade: Option<u64>) {
     };
     let mut ops = vec![Op::Fill { replica: 1, chunk: 1, byte: 99 }];
     for i in 0..9 {
-        ops.extend((upgrade == Some(i)).then_some(Op::Upgrade));
         for (sector, sectors) in [(i * 16 % 48, 8), (56 + i * 3, 11)] {
             ops.push(Op::Write { replica: 1, sector, sectors, byte: i as u8 + 1 });
         }
@@ -252,6 +251,7 @@ fn crash_during_tier_moves(upgrade: Option<u64>) {
         }
         ops.push(Op::Poll);
     }
+    ops.extend(is_converted.then_some(Op::Unsplit));
     // Chunk 1 returns to the copy that its promotion kept, and chunk 0 has been written since.
     ops.extend([0, 1].map(|chunk| Op::Move { replica: 1, chunk, to: Tier::Hdd }));
     ops.push(Op::Poll);

@@ -8,7 +8,6 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    feature_level::RELEASE_0_3,
     geometry::{CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{
         BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token,
@@ -130,6 +129,11 @@ impl World {
         ShardStore::open(&self.store()?, 0)
     }
 
+    /// The catalog with complete chunk rows.
+    pub(super) fn rows(&self) -> Indexed {
+        Indexed(self.catalog.clone())
+    }
+
     /// The directory's format version. Opens no store.
     pub(super) fn version(&self) -> u32 {
         self.marker().version
@@ -137,7 +141,7 @@ impl World {
 
     /// Rewrites the catalog as a release left it whose format `version` had no split rows.
     pub(super) fn downgrade(&self, version: u32) {
-        unsplit_rows(&Indexed(self.catalog.clone())).expect("written");
+        unsplit_rows(&self.rows()).expect("written");
         let marker = Marker { version, ..self.marker() };
         self.catalog.write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]).expect("written");
     }
@@ -211,8 +215,8 @@ pub(super) enum Op {
     Probe,
     /// Empties a mixed slot.
     Tidy,
-    /// Finalizes feature level 4, after which each chunk's next change splits its row.
-    Upgrade,
+    /// Stores the chunk rows as a newly converted directory has them. Each chunk's next change splits its row.
+    Unsplit,
     /// Starts moving a chunk to another tier.
     Move {
         replica: u64,
@@ -320,7 +324,9 @@ impl Driver {
                 self.start_move(ReplicaId(replica), chunk, to, replica << 32 | u64::from(chunk));
             }
             Op::Tidy => self.store.destaging.tidy(&self.store.contents),
-            Op::Upgrade => self.store.set_feature_level(RELEASE_0_3),
+            Op::Unsplit => {
+                self.failed |= unsplit_rows(&self.store.contents.store.chunk_rows).is_err();
+            }
         }
     }
 

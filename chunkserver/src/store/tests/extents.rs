@@ -6,7 +6,6 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tidewater_proto::{
     entry::{Change, Payload},
-    feature_level::SEGMENT_PLANNING,
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
     ids::ReplicaId,
 };
@@ -34,9 +33,8 @@ pub(super) fn world() -> World {
     World { shape, overlay_bytes: 8 << 20, ..World::new() }
 }
 
-fn start(world: &World, level: u32) -> Driver {
+fn start(world: &World) -> Driver {
     let mut driver = Driver::new(world.open().expect("opens").0);
-    driver.store.set_feature_level(level);
     driver.store.measure(0, 2);
     assert!(driver.create(2));
     driver.poll();
@@ -93,7 +91,7 @@ fn rows(world: &World) -> Vec<ChunkRow> {
         rows.push(ChunkRow::decode(row)?);
         Ok(())
     };
-    world.catalog.scan(CHUNK_PREFIX, add).expect("readable");
+    world.rows().scan(CHUNK_PREFIX, add).expect("readable");
     rows
 }
 
@@ -114,8 +112,8 @@ pub(super) fn device_bytes(driver: &mut Driver, work: impl FnOnce(&mut Driver)) 
 }
 
 /// The first replica with both chunks in their own slots.
-pub(super) fn filled(world: &World, level: u32) -> Driver {
-    let mut driver = start(world, level);
+pub(super) fn filled(world: &World) -> Driver {
+    let mut driver = start(world);
     write(&mut driver, 0, 256);
     write(&mut driver, 256, 256);
     settle(&mut driver);
@@ -126,7 +124,7 @@ pub(super) fn filled(world: &World, level: u32) -> Driver {
 fn random_large_writes_reach_the_disk_once_and_reuse_their_space() {
     // A batch with a payload of 64 KiB would not fit into these journal files.
     let world = World { shape: Shape { files: 16, file_bytes: 64 << 10 }, ..world() };
-    let mut driver = filled(&world, SEGMENT_PLANNING);
+    let mut driver = filled(&world);
     let bytes = device_bytes(&mut driver, |driver| {
         for n in 0..256 {
             // No write starts a chunk, where it could pass for a stream.
@@ -147,7 +145,7 @@ fn random_large_writes_reach_the_disk_once_and_reuse_their_space() {
 #[test]
 fn a_sequential_stream_ends_in_the_chunks_own_slots() {
     let world = world();
-    let mut driver = start(&world, SEGMENT_PLANNING);
+    let mut driver = start(&world);
     for pass in ["new chunks", "overwrites"] {
         let bytes = device_bytes(&mut driver, |driver| {
             // The second chunk begins with a small write, as the rest of an unaligned large one does.
@@ -166,27 +164,9 @@ fn a_sequential_stream_ends_in_the_chunks_own_slots() {
 }
 
 #[test]
-fn a_directory_that_a_release_can_open_has_no_extents() {
-    let world = world();
-    let mut driver = filled(&world, 1);
-    write(&mut driver, 32, 32);
-    assert_eq!(driver.store.accounts.reserved_slots(), 0);
-    destage(&mut driver);
-    assert_eq!((away(&world), world.store().expect("opens").marker.version), (0, 6));
-    driver.store.set_feature_level(SEGMENT_PLANNING);
-    write(&mut driver, 96, 32);
-    assert_eq!(driver.store.accounts.reserved_slots(), 0, "the new version was not yet durable");
-    write(&mut driver, 160, 32);
-    assert_eq!(
-        (driver.store.accounts.reserved_slots(), world.store().expect("opens").marker.version),
-        (1, 7)
-    );
-}
-
-#[test]
 fn allocation_reclaims_slots_used_by_extents() {
     let world = World { capacity_bytes: 32 * CHUNK_BYTES, ..world() };
-    let mut driver = filled(&world, SEGMENT_PLANNING);
+    let mut driver = filled(&world);
     write(&mut driver, 100, 128);
     settle(&mut driver);
     assert_eq!(away(&world), 128);
@@ -206,7 +186,7 @@ fn allocation_reclaims_slots_used_by_extents() {
 #[test]
 fn small_writes_leave_a_primary_contiguous() {
     let world = world();
-    let mut driver = filled(&world, SEGMENT_PLANNING);
+    let mut driver = filled(&world);
     driver.primaries.insert(ONE);
     write(&mut driver, 64, 128);
     destage(&mut driver);
@@ -220,7 +200,7 @@ fn small_writes_leave_a_primary_contiguous() {
 #[test]
 fn a_large_read_defragments_its_range() {
     let world = world();
-    let mut driver = filled(&world, SEGMENT_PLANNING);
+    let mut driver = filled(&world);
     (0..32).for_each(|n| write(&mut driver, n * 16, 1));
     destage(&mut driver);
     read(&mut driver.store, ONE, 0, 15 * BLOCK_BYTES);
@@ -235,7 +215,7 @@ fn a_large_read_defragments_its_range() {
 #[test]
 fn a_corrupt_extent_that_recovery_needs_damages_its_replica() {
     let world = world();
-    let mut driver = filled(&world, SEGMENT_PLANNING);
+    let mut driver = filled(&world);
     write(&mut driver, 100, 16);
     write(&mut driver, 300, 16);
     let world = world.after_crash(Keep::None, 1);
@@ -296,7 +276,7 @@ proptest! {
     #[test]
     fn large_writes_read_back_and_leak_no_slot_through_crashes(steps in steps()) {
         let mut world = world();
-        let (mut driver, mut ends) = (start(&world, SEGMENT_PLANNING), BTreeMap::new());
+        let (mut driver, mut ends) = (start(&world), BTreeMap::new());
         for step in steps {
             let mut append = |replica: u64, block: Option<u64>, blocks: u64| {
                 let block = block.unwrap_or(ends.get(&replica).copied().unwrap_or(0));

@@ -84,7 +84,7 @@ fn a_read_that_would_wait_for_a_failed_store_is_refused() {
         driver.step(&op);
     }
     let key = chunk_key(ReplicaId(1), 0, Owner::Volume);
-    let row = world.catalog.get(&key).expect("readable").expect("destaged");
+    let row = world.rows().get(&key).expect("readable").expect("destaged");
     let newer = ChunkRow { changed: Sequence(9), ..ChunkRow::decode(&row).expect("a row") };
     world.catalog.write(vec![(key, Some(newer.encode()))]).expect("written");
     world.clock.fail_at(world.clock.ops() + 1, EIO);

@@ -13,7 +13,7 @@ use crate::store::{
     Completion,
     catalog::{
         Catalog as _,
-        rows::{CHUNK_PREFIX, ChunkRow, FORMAT_VERSION_BASE, MARKER_KEY, Marker},
+        rows::{CHUNK_PREFIX, ChunkRow},
     },
     disk::Keep,
 };
@@ -41,7 +41,7 @@ fn away(world: &World) -> usize {
         blocks += ChunkRow::decode(row)?.away.len();
         Ok(())
     };
-    world.catalog.scan(CHUNK_PREFIX, count).expect("readable");
+    world.rows().scan(CHUNK_PREFIX, count).expect("readable");
     blocks
 }
 
@@ -114,7 +114,7 @@ fn mixed_slot(world: &World) -> u32 {
         slots.extend(ChunkRow::decode(row)?.away.iter().map(|(_, spot)| spot.slot));
         Ok(())
     };
-    world.catalog.scan(CHUNK_PREFIX, note).expect("readable");
+    world.rows().scan(CHUNK_PREFIX, note).expect("readable");
     assert_eq!(slots.len(), 1);
     slots.pop_first().expect("one")
 }
@@ -159,22 +159,6 @@ fn a_filling_device_reclaims_mixed_slots_for_chunks() {
     write(&mut driver, 1, 1, 4);
     assert_eq!((away(&world), driver.store.destaging.is_scattered()), (0, false));
     check(&mut driver);
-}
-
-#[test]
-fn a_directory_of_the_previous_format_version_is_upgraded_on_open() {
-    let world = World::new();
-    drop(scattered(&world));
-    let row = world.catalog.get(MARKER_KEY).expect("readable").expect("opened before");
-    let marker = Marker { version: 1, ..Marker::decode(&row).expect("a marker") };
-    world.catalog.write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]).expect("written");
-    drop(world.open().expect("opens"));
-    let row = world.catalog.get(MARKER_KEY).expect("readable").expect("still there");
-    assert_eq!(
-        Marker::decode(&row).expect("a marker").version,
-        FORMAT_VERSION_BASE,
-        "no older program takes it now"
-    );
 }
 
 /// Disk operations of a round with 86 scattered blocks, while `pending` more blocks arrive.

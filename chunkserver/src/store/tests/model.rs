@@ -87,8 +87,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn a_store_matches_an_array_model_across_restarts(mut steps in steps(), upgrade in 0..60_usize) {
-        steps.insert(upgrade.min(steps.len()), Step::Op(Op::Upgrade));
+    fn a_store_matches_an_array_model_across_restarts(mut steps in steps(), unsplit in 0..60_usize) {
+        steps.insert(unsplit.min(steps.len()), Step::Op(Op::Unsplit));
         let mut world = World::new();
         let mut driver = Driver::new(world.open().expect("opens").0);
         prop_assert!(driver.create(2));

@@ -1,11 +1,6 @@
-//! Chunk rows that are split into a body and a head: the gate, the conversion, and the loss of a half.
+//! Chunk rows that are split into a body and a head: the conversion, and the loss of a half.
 
-use std::collections::BTreeSet;
-
-use tidewater_proto::{
-    feature_level::RELEASE_0_2,
-    ids::{ReplicaId, Sequence},
-};
+use tidewater_proto::ids::{ReplicaId, Sequence};
 
 use super::{
     driver::{Driver, Op, World},
@@ -32,21 +27,20 @@ fn write(driver: &mut Driver, sector: u64, byte: u8) {
     }
 }
 
-/// Stores two chunks at feature level 3. The first has a block in a mixed slot.
-fn released(world: &World) -> Driver {
+/// Stores two chunks with unsplit rows. The first has a block in a mixed slot.
+fn unsplit(world: &World) -> Driver {
     let mut driver = Driver::new(world.open().expect("opens").0);
-    driver.store.set_feature_level(RELEASE_0_2);
     assert!(driver.create(1));
     for (sector, byte) in [(0, 1), (16, 2), (SECOND_CHUNK, 3)] {
         write(&mut driver, sector, byte);
     }
+    driver.step(&Op::Unsplit);
     driver
 }
 
-/// Upgrades the store of [`released`], and writes to its first chunk so that the chunk's row has a body and a patched head.
+/// Writes to the first chunk of [`unsplit`], so that the chunk's row has a body and a patched head.
 fn patched(world: &World) -> Driver {
-    let mut driver = released(world);
-    driver.step(&Op::Upgrade);
+    let mut driver = unsplit(world);
     write(&mut driver, 8, 4);
     write(&mut driver, 24, 5);
     driver
@@ -68,25 +62,9 @@ fn versions(world: &World, chunk: u32) -> [u8; 2] {
 }
 
 #[test]
-fn below_feature_level_4_the_catalog_has_only_rows_of_directory_version_7() {
-    let world = World::new();
-    drop(released(&world));
-    let mut found = BTreeSet::new();
-    let scanned = world.catalog.scan(&[], &mut |key, row| {
-        found.insert((char::from(key[0]), b"cmrx".contains(&key[0]).then(|| row[0])));
-        Ok(())
-    });
-    scanned.expect("readable");
-    let versioned = [('c', 1), ('c', 2), ('m', 7), ('r', 1), ('x', 1)].map(|(k, v)| (k, Some(v)));
-    assert_eq!(found, versioned.into_iter().chain([('d', None), ('j', None)]).collect());
-}
-
-#[test]
 fn a_chunk_converts_at_its_next_change_and_then_keeps_its_body_until_the_patch_is_full() {
     let world = World::new();
-    let mut driver = released(&world);
-    driver.step(&Op::Upgrade);
-    driver.poll();
+    let mut driver = unsplit(&world);
     assert_eq!([versions(&world, 0), versions(&world, 1)], [[2, 1], [1, 1]]);
     write(&mut driver, 8, 4);
     assert_eq!([versions(&world, 0), versions(&world, 1)], [[3, 2], [1, 1]]);

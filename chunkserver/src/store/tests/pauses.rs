@@ -151,7 +151,6 @@ fn interrupt_at(point: i64, interruption: Interruption) -> Option<usize> {
     let mut driver = Driver::new(ShardStore::open(&store, 0).expect("opens").0);
     driver.store.enable_holds();
     assert!(driver.create(2));
-    driver.step(&Op::Upgrade);
     countdown.store(point, Relaxed);
     let mut returned = None;
     for op in crash::workload() {

@@ -5,7 +5,6 @@ use std::{path::Path, time::Duration};
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    feature_level::RELEASE_0_3,
     geometry::{CHUNK_BYTES, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, Token, VolumeId},
 };
@@ -137,7 +136,6 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
         ShardStore::open(&store, 0).expect("opens").0
     };
     let mut store = open();
-    store.set_feature_level(RELEASE_0_3);
     store.create(REPLICA, segment()).expect("created");
     // The last two entries patch the first chunk: they replace a block and fill a hole.
     let entries = [

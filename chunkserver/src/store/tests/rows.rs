@@ -7,7 +7,6 @@ use std::{
 };
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_3,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{ReplicaId, SegmentId, Sequence, VolumeId},
 };
@@ -187,7 +186,6 @@ async fn a_corrupt_table_damages_the_replicas_with_rows_in_it() {
 #[test]
 fn a_corrupt_table_of_bodies_damages_the_replicas_with_rows_in_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    open(directory.path()).0.set_feature_level(RELEASE_0_3);
     let store = Store::open(config(directory.path(), 1), &World::identity()).expect("opens");
     store.catalog.write(chunk_rows()).expect("written");
     let stored = store.chunk_rows.0.get(&chunk_key(ReplicaId(1), 0, Owner::Volume));
@@ -232,7 +230,7 @@ fn corrupt_the_table(directory: &tempfile::TempDir) {
 fn corruption_in_a_large_catalog_is_salvaged_at_the_start_after_it_is_read() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     fill(directory.path());
-    open(directory.path()).0.set_feature_level(1);
+    open(directory.path());
     open(directory.path());
     let table = table(directory.path());
     let path = directory.path().join("catalog");

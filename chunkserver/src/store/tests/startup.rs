@@ -17,6 +17,7 @@ use crate::store::{
     catalog::{Batch, Catalog, CatalogError, EachRow, SimCatalog, index, rows},
     device::Reclaim,
     disk::Keep,
+    is_current_format,
 };
 
 const ONE: ReplicaId = ReplicaId(1);
@@ -81,16 +82,40 @@ fn assert_same(before: &mut Driver, mut after: Driver) {
 }
 
 #[test]
-fn at_feature_level_1_start_up_scans_no_chunk_row() {
+fn start_up_scans_no_chunk_row() {
     let world = World::new();
     let mut driver = fill(&world);
-    for (level, version) in [(0, 5), (1, 6), (0, 6)] {
-        driver.store.set_feature_level(level);
-        driver.poll();
-        assert_eq!(world.store().expect("opens").marker.version, version);
-    }
+    assert_eq!(world.version(), rows::FORMAT_VERSION);
     assert!(!index::survey(&*world.catalog).expect("readable").is_stale);
     assert_same(&mut driver, open_large(&world));
+}
+
+#[test]
+fn every_older_version_is_converted_at_open() {
+    for version in rows::FORMAT_VERSION_MIN..rows::FORMAT_VERSION {
+        let world = World::new();
+        let mut driver = fill(&world);
+        world.downgrade(version);
+        convert(&world).expect("converts");
+        assert_eq!(world.version(), rows::FORMAT_VERSION, "from version {version}");
+        assert_same(&mut driver, open_large(&world));
+    }
+}
+
+#[test]
+fn checking_the_format_converts_nothing() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let open = || Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
+    assert!(!is_current_format(dir.path()), "the directory is new");
+    let store = open();
+    let old = rows::Marker { version: 8, ..store.marker.clone() };
+    store.catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(old.encode()))]).expect("written");
+    drop(store);
+    for _ in 0..2 {
+        assert!(!is_current_format(dir.path()));
+    }
+    drop(open());
+    assert!(is_current_format(dir.path()));
 }
 
 fn index_key(chunk: u32) -> Vec<u8> {
@@ -115,7 +140,6 @@ fn downgrade_to_stale_version_5(world: &World) {
 /// Opens the directory, and converts it to the current version.
 fn convert(world: &World) -> Result<(), OpenError> {
     let store = large_store(world, true)?;
-    store.upgrade(rows::FORMAT_VERSION)?;
     ShardStore::open(&store, 0).map(drop)
 }
 

@@ -77,7 +77,7 @@ fn world() -> World {
 
 fn row(world: &World, chunk: ChunkName) -> ChunkRow {
     let key = rows::chunk_key(chunk.replica, chunk.chunk, Owner::Volume);
-    let row = world.catalog.get(&key).expect("readable").expect("there is one");
+    let row = world.rows().get(&key).expect("readable").expect("there is one");
     ChunkRow::decode(&row).expect("a row")
 }
 
@@ -127,6 +127,18 @@ fn a_clean_directory_has_no_findings_and_lists_its_replicas() {
     assert_eq!(used, [("d1", 2)]);
     assert_eq!((report.journals.len(), report.journals[0].batches), (1, 6));
     assert_eq!(report.journals[0].torn, None);
+}
+
+#[test]
+fn a_directory_of_an_older_version_is_verified_without_a_write() {
+    for version in 5..rows::FORMAT_VERSION {
+        let world = world();
+        world.downgrade(version);
+        let writes = world.clock.ops();
+        let report = look(&world);
+        assert_eq!((report.findings.count(), report.blocks), (0, 4), "version {version}");
+        assert_eq!((world.clock.ops(), world.version()), (writes, version));
+    }
 }
 
 #[test]

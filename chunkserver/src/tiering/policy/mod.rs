@@ -527,7 +527,7 @@ impl ShardTiering {
         Some(self.table.0.get(&segment)?.encode(ticks(time)))
     }
 
-    /// Like [`export`](Self::export), with the order of the segment's reads. This form needs feature level 3.
+    /// Like [`export`](Self::export), with the order of the segment's reads.
     pub(crate) fn export_with_history(
         &self,
         segment: SegmentKey,

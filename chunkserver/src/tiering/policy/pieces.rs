@@ -110,8 +110,7 @@ impl ShardTiering {
         }
     }
 
-    /// Like [`export_with_history`](Self::export_with_history), with the order of the reads of pieces. This form needs
-    /// feature level 5.
+    /// Like [`export_with_history`](Self::export_with_history), with the order of the reads of pieces.
     pub(crate) fn export_with_pieces(
         &self,
         segment: SegmentKey,

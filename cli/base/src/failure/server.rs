@@ -55,6 +55,9 @@ impl From<ServerError> for Failure {
                     failure
                 }
             }
+            ServerError::OtherCluster { .. } => {
+                refused(error, (Code::Conflict, REGISTRATION_REJECTED))
+            }
             ServerError::Listen { .. } => refused(error, (Code::Usage, FREE_ADDRESS)),
             ServerError::Nothing => refused(error, (Code::Usage, "configure at least one of each")),
             ServerError::NoAdvertise { .. } => {
