@@ -123,7 +123,8 @@ fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
         None => (name, Open::read_only()),
     };
     cluster.block_on(async {
-        let volume = cluster.control().volume(volume).open(open).await.unwrap();
+        let volume =
+            cluster.control().volume(volume).open(open.io_timeout(IO_LIMIT)).await.unwrap();
         for (index, expected) in expected.chunks(MIB).enumerate() {
             let found = volume.read_at((index * MIB) as u64, MIB as u32).await.unwrap();
             assert!(found == expected, "chunk {index} of {name} differs");
@@ -135,7 +136,7 @@ fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
 /// Takes over the volume from any archived writer, and fills `range` with `byte`.
 fn overwrite(cluster: &Cluster, name: &str, byte: u8, range: Range<usize>) {
     cluster.block_on(async {
-        let open = Open::exclusive().take_over();
+        let open = Open::exclusive().take_over().io_timeout(IO_LIMIT);
         let volume = cluster.control().volume(name).open(open).await.unwrap();
         volume.write_at(range.start as u64, vec![byte; range.len()]).await.unwrap();
         volume.close().await.unwrap();

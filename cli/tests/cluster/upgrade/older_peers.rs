@@ -20,7 +20,7 @@ use tonic::{
 use super::{configure_meta, unpack};
 use crate::{
     scene::HEAL_LIMIT,
-    telemetry::{ok, small, start},
+    telemetry::{await_output, ok, small, start},
 };
 
 const META: Daemon = Daemon::Meta(0);
@@ -72,8 +72,8 @@ fn an_older_chunkserver_blocks_the_raise_and_is_refused_after_it() {
     };
 
     let refusal = wait_until("the leader to name the older server", HEAL_LIMIT, || {
-        heartbeat(1, OLDEST).map_err(|status| status.to_string())?;
         heartbeat(2, TOO_OLD).map_err(|status| status.to_string())?;
+        heartbeat(1, OLDEST).map_err(|status| status.to_string())?;
         let request = rpc::GetVolumeRequest { name: "v".to_owned() };
         let found = call(&cluster, async |mut meta| meta.get_volume(request).await);
         let refusal = found.expect_err("the leader serves no volume before the raise");
@@ -84,6 +84,10 @@ fn an_older_chunkserver_blocks_the_raise_and_is_refused_after_it() {
     assert!(!refusal.message().contains("s1"), "{refusal}");
     let status = ok(&cluster, "cluster upgrade status");
     assert!(status["state"] == "waiting" && status["level"] == BASE, "{status}");
+    await_output(&cluster, "health", |health| {
+        let mut findings = health["items"].as_array().into_iter().flatten();
+        findings.any(|finding| finding["code"] == "UPGRADE_BLOCKED" && finding["subject"] == "s2")
+    });
 
     // Release 0.4.0 is recent enough.
     wait_until("the raise", HEAL_LIMIT, || {
