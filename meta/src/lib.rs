@@ -46,15 +46,9 @@ mod telemetry;
 mod testing;
 
 pub mod findings {
-    //! Health findings, and the checks that the CLI runs itself if the leader has no `Health` service.
+    //! Health findings, which the CLI collects itself if there is no leader.
 
-    pub use crate::diagnosis::{
-        Finding, Findings,
-        checks::{
-            segments::{check_restore, check_segment},
-            servers::check_server,
-        },
-    };
+    pub use crate::diagnosis::{Finding, Findings};
 }
 
 pub mod predict {

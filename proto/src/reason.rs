@@ -81,6 +81,8 @@ reasons! {
     WrongKey = "wrong-key",
     /// Another client has changed the volume's keys meanwhile.
     KeysChanged = "keys-changed",
+    /// The leader has yet to raise the feature level of an old cluster.
+    AwaitingRaise = "awaiting-raise",
 }
 
 impl Reason {

@@ -90,8 +90,7 @@ impl World {
             Step::Refused => self.machines.reset(connection),
             Step::Welcomed(_) if !self.servers[&server].is_up() => self.machines.reset(connection),
             Step::Welcomed(None) => self.machines.welcome(connection),
-            Step::Welcomed(Some(mut identity)) => {
-                identity.block_maps &= client >= self.cloned.released_clients;
+            Step::Welcomed(Some(identity)) => {
                 self.open_client(client, server, &identity);
                 let established = Established { connection, requests: BTreeMap::new() };
                 self.clients[client as usize].links.servers.insert(server, established);

@@ -30,8 +30,8 @@ pub(crate) const ORIGIN: Origin = Origin::Clone { volume: VolumeId(2), snapshot:
 #[derive(Default)]
 pub(crate) struct Cloned {
     pub(crate) enabled: bool,
-    /// The clients with lower numbers predate feature level 4, and copy up entire chunks.
-    pub(crate) released_clients: u32,
+    /// The chance per thousand that a write is widened.
+    widening: u64,
     /// The value that each test register has in the parent snapshot, which the clone reads until it is overwritten.
     parent: Vec<RegisterValue>,
     /// The changes that wait for a copy-up, by client, process and position in their operation.
@@ -51,8 +51,8 @@ impl World {
         let registers = 0..self.settings.layout.registers();
         let parent: Vec<_> = registers.map(|_| self.history.value()).collect();
         self.history.begin(self.queue.now(), &parent, &[]);
-        let released_clients = self.random.pick(&[0, 1, u32::MAX]).unwrap_or_default();
-        self.cloned = Cloned { enabled: true, released_clients, parent, ..Cloned::default() };
+        let widening = self.random.pick(&[100, 100, 800]).unwrap_or_default();
+        self.cloned = Cloned { enabled: true, widening, parent, ..Cloned::default() };
     }
 
     /// Number of requests that overwrote or discarded whole chunks, at least one of them still untouched.
@@ -65,10 +65,9 @@ impl World {
         self.copies().map(|(_, replica)| replica.inherited().partial_chunks()).sum()
     }
 
-    /// Widens most changes to half or all of their window, which in most windows is all that the chunks hold.
+    /// Widens some changes to half or all of their window, which in most windows is all that the chunks hold.
     pub(crate) fn widen(&mut self, mut operation: Operation) -> Operation {
-        let chance = if self.cloned.released_clients == u32::MAX { 800 } else { 100 };
-        if operation.op == Op::Write && self.random.chance(chance) {
+        if operation.op == Op::Write && self.random.chance(self.cloned.widening) {
             let window = self.settings.layout.window();
             let span = if self.random.chance(400) { window } else { window / 2 };
             operation.register = operation.register / span * span;

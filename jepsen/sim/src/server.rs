@@ -558,22 +558,18 @@ impl World {
         }
     }
 
-    /// Passes the feature level and verification orders of a heartbeat reply to the shard.
+    /// Passes the verification orders of a heartbeat reply to the shard.
     pub(crate) fn heartbeat_reply(
         &mut self,
         id: ServerId,
         life: u64,
-        level: u32,
         orders: Vec<rpc::VerifyOrder>,
     ) {
         if self.servers[&id].is_life(life) && self.paused_until(id).is_none() {
             let shard = self.servers.get_mut(&id).and_then(Server::shard).expect("alive");
-            shard.command(ShardCommand::FeatureLevel(level));
             shard.command(ShardCommand::Verify(orders));
-            if level > 0 {
-                let speed = if self.direct.enabled { TIER_SPEED } else { 1 };
-                shard.command(crate::tiering::orders(shard, id, self.queue.now() * speed));
-            }
+            let speed = if self.direct.enabled { TIER_SPEED } else { 1 };
+            shard.command(crate::tiering::orders(shard, id, self.queue.now() * speed));
             if self.erasure.purged {
                 self.announce_purge(id);
             }

@@ -236,7 +236,7 @@ impl World {
         }
         self.snapshots.begun += 1;
         let name = format!("s{}", self.snapshots.begun);
-        // Every other cut takes the path of feature level 1.
+        // Every other cut begins with its hold, like one whose preparation a primary has missed.
         let begin = if self.snapshots.begun.is_multiple_of(2) {
             Command::begin_snapshot(VOLUME, name.clone(), HOLD_MS)
         } else {

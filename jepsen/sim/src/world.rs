@@ -58,7 +58,7 @@ pub(crate) enum Event {
     Start(ServerId),
     Register(ServerId, u64),
     Heartbeat(ServerId, u64),
-    HeartbeatReply { server: ServerId, life: u64, level: u32, orders: Vec<rpc::VerifyOrder> },
+    HeartbeatReply { server: ServerId, life: u64, orders: Vec<rpc::VerifyOrder> },
     Record { server: ServerId, life: u64, record: Arc<SegmentRecord>, watched: bool },
     Frame { key: LinkKey, generation: u64, forward: bool, frame: Frame },
     Burst(ServerId),
@@ -373,8 +373,8 @@ impl World {
             Event::Start(id) => self.start(id),
             Event::Register(id, life) => self.register(id, life),
             Event::Heartbeat(id, life) => self.heartbeat(id, life),
-            Event::HeartbeatReply { server, life, level, orders } => {
-                self.heartbeat_reply(server, life, level, orders);
+            Event::HeartbeatReply { server, life, orders } => {
+                self.heartbeat_reply(server, life, orders);
             }
             Event::Record { server, life, record, watched } => {
                 self.receive_record(server, life, &record, watched);

@@ -40,6 +40,8 @@ pub(crate) enum Failure {
          its chunkserver, or see `tidewater segment force` if it is lost for good"
     )]
     AwaitingOnlyReplica { place: String, index: u32, limit_ms: u64 },
+    #[error("the cluster serves no requests until its upgrade to feature level 5: {cause}")]
+    AwaitingRaise { cause: String },
     #[error("this meta node is shutting down")]
     Stopping,
     #[error(transparent)]
@@ -92,6 +94,7 @@ impl Failure {
     pub(crate) fn reason(&self) -> Reason {
         match self {
             Self::Rejected(rejected) => rejected.reason(),
+            Self::AwaitingRaise { .. } => Reason::AwaitingRaise,
             Self::NoNewNode { .. } => Reason::UnusableMetaNode,
             _ => Reason::Other,
         }
@@ -104,6 +107,7 @@ impl Failure {
             | Self::NoMajority
             | Self::Superseded
             | Self::Raft(_)
+            | Self::AwaitingRaise { .. }
             | Self::Stopping => Code::Unavailable,
             // Clients retry on this code.
             Self::Waiting { .. }

@@ -86,6 +86,7 @@ pub(crate) mod simulated {
             let revision = Revision(view.revision().0 + 1);
             let outcome = apply(&mut view.state, revision, proposal);
             view.advance(LogId::new(LeaderId::new(term, 1).to_committed(), revision.0));
+            drop(view);
             self.live.announce(revision);
             outcome
         }

@@ -117,9 +117,9 @@ impl<G: Group> Consensus<G> {
         self.live.read()
     }
 
-    /// See [`Group::led_term`].
+    /// The current term if this node is the leader and may run its loops, which assume feature level 5 or higher.
     pub(crate) fn led_term(&self) -> Option<u64> {
-        self.raft.led_term()
+        self.raft.led_term().filter(|_| !self.live.awaits_raise())
     }
 
     /// Proposes a planner's batch, waits until it is applied, and returns the rejections.
@@ -256,13 +256,10 @@ impl Consensus {
         }
     }
 
-    /// Names the request's authenticated caller as the command's actor, if every meta node can read that.
+    /// Names the request's authenticated caller as the command's actor. Before the raise, an old meta node may be
+    /// unable to read that.
     fn attributed(&self, command: Command) -> Command {
-        let is_upgraded = || match &command {
-            Command::InitCluster(args) => args.level > tidewater_proto::feature_level::BASE,
-            _ => self.live.read().state.check_upgraded().is_ok(),
-        };
-        match caller::caller().filter(|_| is_upgraded()) {
+        match caller::caller().filter(|_| !self.live.awaits_raise()) {
             Some(caller) => Command::By { actor: caller.to_string(), command: command.into() },
             None => command,
         }

@@ -20,8 +20,6 @@ pub struct Findings {
     /// The ancestors of `only`.
     ancestors: Vec<VolumeId>,
     known: BTreeMap<Finding, Group>,
-    /// The groups whose codes only another release knows.
-    unknown: BTreeMap<String, Group>,
     /// The most severe finding of each volume.
     worst: BTreeMap<VolumeId, Finding>,
     /// The most severe finding that each volume passes on to its clones.
@@ -67,16 +65,6 @@ impl Findings {
         }
     }
 
-    /// Adds a finding from the `Warnings` service, which sends no severity. An unknown code becomes a warning.
-    pub fn add_received(&mut self, warning: rpc::Warning) {
-        let describe = || (warning.subject, warning.message);
-        match Finding::from_code(&warning.code) {
-            Some(finding) => self.add(finding, &[], describe),
-            None if self.only.is_some() => {}
-            None => self.unknown.entry(warning.code).or_default().add(None, describe),
-        }
-    }
-
     /// Counts the findings so far about the stored data of `ancestor` toward the severity of `clone`.
     pub(crate) fn inherit(&mut self, clone: VolumeId, ancestor: VolumeId) {
         if let Some(&finding) = self.worst_of_data.get(&ancestor) {
@@ -109,9 +97,7 @@ impl Findings {
             .known
             .iter()
             .map(|(finding, group)| group.to_rpc(finding.code(), finding.severity()));
-        let unknown =
-            self.unknown.iter().map(|(code, group)| group.to_rpc(code, Severity::Warning));
-        let mut groups: Vec<_> = known.chain(unknown).collect();
+        let mut groups: Vec<_> = known.collect();
         groups.sort_by_cached_key(|group| {
             let is_network_fault = group.code == Finding::NetworkFault.code();
             (Reverse(is_network_fault), Reverse(group.severity), group.code.clone())
@@ -190,17 +176,12 @@ mod tests {
         testing::{World, volume},
     };
 
-    fn received(code: &str) -> rpc::Warning {
-        rpc::Warning { code: code.into(), subject: "subject".into(), message: "message".into() }
-    }
-
     fn collect(only: Option<VolumeId>) -> Findings {
         let mut findings = Findings { only, ..Findings::default() };
         for id in 0..1_000 {
             findings.add(Finding::JobStuck, &[VolumeId(id)], || (id.to_string(), String::new()));
         }
         findings.add(Finding::SegmentInactive, &[VolumeId(7)], Default::default);
-        findings.add_received(received("FROM_A_LATER_RELEASE"));
         findings
     }
 
@@ -215,7 +196,7 @@ mod tests {
         let severities = [7, 999, 1_000].map(|id| findings.severity_of(VolumeId(id)));
         assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Ok]);
         assert_eq!(findings.worst_of(VolumeId(7)), Some(Finding::SegmentInactive));
-        let expected = ["SEGMENT_INACTIVE 1/1", "FROM_A_LATER_RELEASE 1/1", "JOB_STUCK 100/1000"];
+        let expected = ["SEGMENT_INACTIVE 1/1", "JOB_STUCK 100/1000"];
         assert_eq!(totals(&findings), expected);
     }
 
@@ -248,17 +229,6 @@ mod tests {
     #[test]
     fn other_volumes_do_not_crowd_out_the_selected_one() {
         assert_eq!(totals(&collect(Some(VolumeId(999)))), ["JOB_STUCK 1/1"]);
-    }
-
-    #[test]
-    fn received_code_keeps_its_severity_if_known_and_is_otherwise_a_warning() {
-        let mut findings = Findings::default();
-        findings.add_received(received("UNKNOWN"));
-        findings.add_received(received("WRITES_LOST"));
-        let groups = findings.groups();
-        let ranked: Vec<_> = groups.iter().map(|g| (g.code.as_str(), g.severity())).collect();
-        assert_eq!(ranked, [("WRITES_LOST", Severity::Error), ("UNKNOWN", Severity::Warning)]);
-        assert_eq!(groups[1].findings[0].message, "message");
     }
 
     #[test]

@@ -606,12 +606,12 @@ findings! {
         remedy: "Start the segment's servers, add a chunkserver for the last member to fill, or repair their disks. \
                  Only if they are gone for good, recover from one replica, which can lose writes.",
     }
-    /// A chunkserver runs a release that is too old for the cluster.
+    /// A meta node runs a release that is too old for the cluster.
     ServerOutdated = "SERVER_OUTDATED" {
         severity: Warning,
-        subject: Chunkserver,
-        source: Check(checks::servers::outdated),
-        remedy: "Restart the chunkserver with the current release.",
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "Restart the meta node with the current release.",
     }
     /// A volume has missed its SLO for 30 s.
     SloViolated = "SLO_VIOLATED" {
@@ -687,6 +687,13 @@ findings! {
         subject: Process,
         source: Check(checks::credentials::plaintext_accepted),
         remedy: "Finish the move to TLS. Until then, plaintext clients have every right.",
+    }
+    /// The cluster cannot reach feature level 5, and serves no volume.
+    UpgradeBlocked = "UPGRADE_BLOCKED" {
+        severity: Error,
+        subject: Process,
+        source: NodeTask,
+        remedy: "Stop the named process, and restart it with the current release. Repeat an unfinished metadata restore.",
     }
     /// A volume has three or more replicas in a cluster of two storage hosts, so it stops if either fails.
     VolumeNeedsBothHosts = "VOLUME_NEEDS_BOTH_HOSTS" {

@@ -5,8 +5,6 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use tidewater_proto::{health::LISTED_MAX, rpc};
-
 use super::{Finding, Problem, Source};
 use crate::sync::lock;
 
@@ -36,19 +34,4 @@ impl Warnings {
     pub(crate) fn all(&self) -> Raised {
         lock(&self.0).clone()
     }
-}
-
-/// The first occurrences of each finding, for the `Warnings` service and the log.
-pub(crate) fn listed(raised: &Raised) -> Vec<rpc::Warning> {
-    let mut warnings = Vec::new();
-    for (&finding, problems) in raised {
-        // A CLI that reads the `Warnings` service probes the meta nodes itself, and would list each one twice.
-        if finding == Finding::MetaNodeDown {
-            continue;
-        }
-        for (subject, message) in problems.iter().take(LISTED_MAX).cloned() {
-            warnings.push(rpc::Warning { code: finding.code().to_owned(), subject, message });
-        }
-    }
-    warnings
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use tidewater_proto::{
+    feature_level::OLDEST,
     ids::{RunId, SegmentId, ServerId},
     rpc,
 };
@@ -85,6 +86,8 @@ pub(crate) struct Detector {
     dead_after: Millis,
     /// Start of the grace period after an election or a local stall. Timeouts run from here at the earliest.
     grace_from: Millis,
+    /// End of the time that servers have to convert their directories after an old cluster's raise.
+    converted_by: Millis,
     last_tick: Millis,
     term: u64,
     seen: BTreeMap<ServerId, Seen>,
@@ -100,8 +103,6 @@ pub(crate) struct Detector {
     /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
     /// until its first heartbeat.
     joined_after: Option<ServerId>,
-    /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
-    older_levels: BTreeMap<ServerId, u32>,
     latencies: Latencies,
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
@@ -120,6 +121,7 @@ impl Detector {
         Self {
             dead_after,
             grace_from: now,
+            converted_by: 0,
             last_tick: now,
             term: 0,
             seen: BTreeMap::new(),
@@ -131,7 +133,6 @@ impl Detector {
             awaited_space: BTreeMap::new(),
             placing: BTreeMap::new(),
             joined_after: None,
-            older_levels: BTreeMap::new(),
             latencies: Latencies::default(),
             headroom: Headroom::default(),
             space_map: Arc::default(),
@@ -164,7 +165,6 @@ impl Detector {
             self.paths = Paths::default();
             self.sides = Sides::default();
             self.joined_after = None;
-            self.older_levels.clear();
             self.latencies = Latencies::default();
         }
     }
@@ -176,6 +176,11 @@ impl Detector {
             self.grace_from = now;
         }
         self.last_tick = now;
+    }
+
+    /// Starts the failure timeout at `until` for the servers that have not reported with a current release.
+    pub(crate) fn await_conversions(&mut self, until: Millis) {
+        self.converted_by = until;
     }
 
     /// Counts every server after `newest` as dead until it reports that it is serving. Must precede the proposal that
@@ -208,11 +213,6 @@ impl Detector {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
         self.latencies.heard(server, now, &beat.latencies, beat.backpressure);
-        if let Some(level) = beat.older_level {
-            self.older_levels.insert(server, level);
-        } else {
-            self.older_levels.remove(&server);
-        }
         self.restarts.heard(server, now, beat.leaving);
         let is_new_run = self.beat(server).is_some_and(|last| last.run != beat.run);
         let gap = match self.beat(server) {
@@ -253,24 +253,12 @@ impl Detector {
         &self.space_map
     }
 
-    /// The servers whose release does not support feature level `level`.
-    pub(crate) fn below_level(&self, level: u32) -> impl Iterator<Item = ServerId> {
-        let older = self.older_levels.iter().filter(move |&(_, &supported)| supported < level);
-        older.map(|(&server, _)| server)
-    }
-
-    /// The highest feature level, up to `level`, that every server supports.
-    pub(crate) fn common_level(&self, level: u32) -> u32 {
-        self.older_levels.values().copied().fold(level, u32::min)
-    }
-
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
         self.restarts.forget(server);
         self.instability.forget(server);
         self.latencies.forget(server);
         self.paths.forget(server);
-        self.older_levels.remove(&server);
     }
 
     /// See [`Latencies::edges`].
@@ -282,8 +270,20 @@ impl Detector {
     }
 
     pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {
+        let is_older = |beat: &Heartbeat| beat.older_level.is_some_and(|level| level < OLDEST);
+        let may_be_converting = self.beat(server).is_none_or(is_older);
+        let converted_by = if may_be_converting { self.converted_by } else { 0 };
+        self.judge_from(self.grace_from.max(converted_by), server, now)
+    }
+
+    /// Like [`Self::judge`], but allows no time for a conversion. Shows whether the server's last run has ended.
+    pub(crate) fn judge_last_run(&self, server: ServerId, now: Millis) -> Liveness {
+        self.judge_from(self.grace_from, server, now)
+    }
+
+    fn judge_from(&self, grace_from: Millis, server: ServerId, now: Millis) -> Liveness {
         let heard = self.seen.get(&server).map_or(0, |seen| seen.at);
-        let since = heard.max(self.grace_from);
+        let since = heard.max(grace_from);
         if self.beat(server).is_none() && self.joined_after.is_some_and(|newest| server > newest) {
             return Liveness::Dead { since };
         }
@@ -411,16 +411,21 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_release_limits_the_common_level() {
-        let mut detector = Detector::new(1_000, 0);
-        let mut hear = |id, older_level| {
-            detector.heard(ServerId(id), 0, Heartbeat { older_level, ..Heartbeat::default() });
-            let below = |level| detector.below_level(level).count();
-            (detector.common_level(2), below(1), below(2))
-        };
-        assert_eq!(hear(1, Some(1)), (1, 0, 1));
-        assert_eq!(hear(2, Some(0)), (0, 1, 2));
-        assert_eq!(hear(2, None), (1, 0, 1));
-        assert_eq!(hear(1, None), (2, 0, 0));
+    fn only_a_server_that_may_be_converting_gets_more_time() {
+        let mut detector = Detector::new(1000, 0);
+        let (older, current) = (ServerId(2), ServerId(3));
+        detector.heard(
+            older,
+            0,
+            Heartbeat { older_level: Some(OLDEST - 1), ..Heartbeat::default() },
+        );
+        detector.heard(current, 0, Heartbeat::default());
+        detector.await_conversions(9000);
+        assert!(detector.judge(current, 1000).is_dead());
+        for server in [S, older] {
+            assert_eq!(detector.judge(server, 9000), Liveness::Alive);
+            assert!(detector.judge(server, 10_000).is_dead());
+            assert!(detector.judge_last_run(server, 1000).is_dead(), "a new run may register");
+        }
     }
 }

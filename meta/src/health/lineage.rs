@@ -66,7 +66,7 @@ impl Inquiry {
             self.next = heard + BEAT_GAP;
             self.beats += 1;
         }
-        match detector.judge(registered.id, now) {
+        match detector.judge_last_run(registered.id, now) {
             Liveness::Dead { .. } => DirectoryVerdict::Current,
             Liveness::Leaving if same_place => DirectoryVerdict::Current,
             Liveness::Leaving => DirectoryVerdict::Undecided,

@@ -8,10 +8,7 @@ use std::{
 };
 
 use tidewater_predict::balancer::{Arrival, is_nearer};
-use tidewater_proto::{
-    feature_level::RELEASE_0_3,
-    ids::{ServerId, VolumeId},
-};
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use crate::state::{
     ClusterState,
@@ -159,8 +156,7 @@ impl Readers {
         for &volume in self.volumes.keys().filter(|id| state.volumes.contains(id)) {
             attachments.entry(volume).or_default();
         }
-        let plans =
-            state.feature_level() >= RELEASE_0_3 && state.predict_settings().mode != Mode::Off;
+        let plans = state.predict_settings().mode != Mode::Off;
         let mut locator = Locator::new(state, seen);
         let reader = |(volume, rows): (VolumeId, Vec<&AttachmentRow>)| {
             let earlier = self.get(volume);

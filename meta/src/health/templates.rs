@@ -3,7 +3,7 @@
 
 use std::{cell::LazyCell, cmp::Reverse, collections::BTreeSet};
 
-use tidewater_proto::{feature_level::RELEASE_0_2, ids::VolumeId, template::former_name};
+use tidewater_proto::{ids::VolumeId, template::former_name};
 
 use crate::state::{ClusterState, command::Command};
 
@@ -14,7 +14,7 @@ const KEEP_MS: u64 = 24 * 3_600_000;
 /// A command is rejected if its volume has been renamed, cloned or attached meanwhile.
 pub(crate) fn unused(state: &ClusterState) -> Vec<Command> {
     // Restored metadata may not know all clones yet.
-    if state.feature_level() < RELEASE_0_2 || state.restoring().is_some() {
+    if state.restoring().is_some() {
         return Vec::new();
     }
     let is_idle = |id: VolumeId| {

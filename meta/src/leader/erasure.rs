@@ -80,5 +80,5 @@ fn plan(
         warnings.set(Finding::ErasureUnderprotected, checks::erasure::underprotected(state));
     }
     let commands = forecast::plan(state, &candidates, &predictor.coming_peaks(), now_ms);
-    batch::pack(state, commands).into_iter().map(|command| Proposal { now_ms, command }).collect()
+    batch::pack(&commands).into_iter().map(|command| Proposal { now_ms, command }).collect()
 }

@@ -4,10 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tidewater_proto::{
-    feature_level::RELEASE_0_3,
-    ids::{SessionId, VolumeId},
-};
+use tidewater_proto::ids::{SessionId, VolumeId};
 use tokio::time::{sleep, timeout};
 
 use super::snapshot::{Snapshotter, create};
@@ -41,8 +38,7 @@ pub(crate) async fn preserve(
 ) -> Reply<()> {
     let volume = {
         let state = &consensus.view().state;
-        let row = state.attachments.get(&session).filter(|_| state.feature_level() >= RELEASE_0_3);
-        row.map(|row| state.volume_name(row.volume).to_owned())
+        state.attachments.get(&session).map(|row| state.volume_name(row.volume).to_owned())
     };
     let Some(volume) = volume else { return Ok(()) };
     let volumes = vec![volume];

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tidewater_proto::{feature_level::RELEASE_0_4, ids::MetaId, rpc};
+use tidewater_proto::{ids::MetaId, rpc};
 
 use super::health::peers::Probed;
 use crate::{
@@ -37,7 +37,7 @@ pub(crate) async fn record(consensus: &Consensus, config: &MetaConfig, probed: &
     let mut hosts = Vec::new();
     {
         let state = &consensus.view().state;
-        if state.check_level(RELEASE_0_4).is_err() || state.restoring().is_some() {
+        if state.restoring().is_some() {
             return;
         }
         for (&id, member) in members.membership().nodes() {

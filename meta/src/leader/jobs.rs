@@ -168,7 +168,9 @@ pub(crate) async fn await_heartbeats(consensus: &Consensus, fleet: &Fleet) {
         let now = consensus.now();
         let detector = fleet.detector();
         let mut servers = view.state.servers.iter();
-        servers.any(|(&id, _)| detector.beat(id).is_none() && !detector.judge(id, now).is_dead())
+        servers.any(|(&id, _)| {
+            detector.beat(id).is_none() && !detector.judge_last_run(id, now).is_dead()
+        })
     };
     while consensus.check_leads().is_ok() && is_pending() {
         tokio::time::sleep(Duration::from_millis(50)).await;

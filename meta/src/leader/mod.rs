@@ -16,5 +16,6 @@ pub(crate) mod schedules;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod tiering;
+pub(crate) mod upgrade;
 pub(crate) mod voters;
 pub(crate) mod witnesses;

@@ -160,8 +160,8 @@ impl Rebalancer {
         });
     }
 
-    fn is_paused(&self, state: &ClusterState, now: Millis, backoff: Millis) -> bool {
-        self.failed.is_some_and(|at| now < at + backoff) || state.check_upgraded().is_err()
+    fn is_paused(&self, now: Millis, backoff: Millis) -> bool {
+        self.failed.is_some_and(|at| now < at + backoff)
     }
 
     /// The migration off a nearly full server, if any. It waits for neither repair nor other migrations.
@@ -179,7 +179,7 @@ impl Rebalancer {
         let is_known = now < searched + SHED_INTERVAL && full.iter().all(|id| known.contains(id));
         if full.is_empty()
             || is_known
-            || self.is_paused(state, now, SHORT_BACKOFF)
+            || self.is_paused(now, SHORT_BACKOFF)
             || !may_start(state, Goal::Shed)
         {
             return None;
@@ -237,7 +237,7 @@ impl Rebalancer {
         let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
         warnings.set(Finding::NodeFilling, blocked);
-        if self.is_paused(state, now, BACKOFF) {
+        if self.is_paused(now, BACKOFF) {
             return None;
         }
         let is_settled = space.generation >= self.space_generation;

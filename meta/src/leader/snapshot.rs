@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, rpc};
+use tidewater_proto::{ids::VolumeId, rpc};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
@@ -148,13 +148,7 @@ async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -
             Err(Failure::Waiting { .. }) => break,
             Err(failure) => return Err(failure),
         }
-        let prepares = consensus.view().state.feature_level() >= SEGMENT_PLANNING;
-        let ended = if prepares {
-            prepared_cut(consensus, snapshotter, args, &mut failed).await
-        } else {
-            unprepared_cut(consensus, snapshotter, args, &mut failed).await
-        };
-        match ended {
+        match prepared_cut(consensus, snapshotter, args, &mut failed).await {
             Ok((id, Progress::Consistent)) => return Ok(id),
             Ok((_, Progress::NoSpace(segment))) => {
                 return Err(Rejected::NoSpaceForSnapshot { segment }.into());
@@ -177,20 +171,6 @@ fn hold_for(consensus: &Consensus, args: &Begin, failed: u32) -> u32 {
     let state = &consensus.view().state;
     let volumes = args.volumes.iter().filter_map(|name| state.volume_named(name));
     hold_ms(volumes.map(|volume| state.segments_of(volume.id, 0).count()).sum(), failed)
-}
-
-/// One attempt below feature level 2, where the primaries write their version tables while they hold writes.
-async fn unprepared_cut(
-    consensus: &Consensus,
-    snapshotter: &Snapshotter,
-    args: &Begin,
-    failed: &mut u32,
-) -> Reply<(u64, Progress)> {
-    let hold_ms = hold_for(consensus, args, *failed);
-    let (id, progress) =
-        run_phase(consensus, snapshotter, Op::Begin(Begin { hold_ms, ..args.clone() })).await?;
-    *failed += u32::from(matches!(progress, Progress::Late(_)));
-    end(consensus, id, progress).await
 }
 
 /// Prepares a cut and holds writes for it, and restarts it after a hold that was too short.

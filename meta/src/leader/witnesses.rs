@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use tidewater_proto::{feature_level::RELEASE_0_4, rpc};
+use tidewater_proto::rpc;
 use tokio::time::{sleep, timeout};
 
-use super::health::peers::{self, Probed};
+use super::health::peers::Probed;
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Reply},
+    raft::peers,
     state::{command::Command, layout::Op},
 };
 
@@ -52,9 +53,7 @@ pub(crate) async fn status_of(consensus: &Consensus, node: u64) -> Option<rpc::S
 async fn record_role(consensus: &Consensus, node: u64, is_witness: bool) {
     let is_news = {
         let state = &consensus.view().state;
-        state.is_witness(node) != is_witness
-            && state.feature_level() >= RELEASE_0_4
-            && state.restoring().is_none()
+        state.is_witness(node) != is_witness && state.restoring().is_none()
     };
     if is_news {
         let command = Command::Layout(Op::Role { node, is_witness });

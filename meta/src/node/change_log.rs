@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::ids::ServerId;
+use tidewater_proto::{health::LISTED_MAX, ids::ServerId};
 
 use super::metrics::MetaMetrics;
 use crate::{
-    consensus::Consensus, health::detector::Liveness, leader::health::Reviewer, reports::Fleet,
-    schedule::fleet, state::rows::EventRow,
+    consensus::Consensus, diagnosis::Finding, health::detector::Liveness, leader::health::Reviewer,
+    reports::Fleet, schedule::fleet, state::rows::EventRow,
 };
 
 const TICK: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ struct Logged {
     segments: (u64, u64),
     ticks_since_segments: u32,
     /// Messages by code and subject.
-    warnings: BTreeMap<(String, String), String>,
+    warnings: BTreeMap<(&'static str, String), String>,
 }
 
 pub(super) async fn run(consensus: &Consensus, fleet: &Fleet, reviewer: &Reviewer) {
@@ -114,8 +114,16 @@ impl Logged {
     }
 
     fn warnings(&mut self, reviewer: &Reviewer) {
-        let current = reviewer.current_warnings().into_iter();
-        let current: BTreeMap<_, _> = current.map(|w| ((w.code, w.subject), w.message)).collect();
+        let mut current = BTreeMap::new();
+        for (finding, problems) in reviewer.raised() {
+            // Raft already logs its failures to reach a meta node.
+            if finding == Finding::MetaNodeDown {
+                continue;
+            }
+            for (subject, message) in problems.iter().take(LISTED_MAX).cloned() {
+                current.insert((finding.code(), subject), message);
+            }
+        }
         let mut raised = current.iter().filter(|(key, _)| !self.warnings.contains_key(key));
         for ((code, subject), detail) in raised.by_ref().take(LINES_MAX) {
             tracing::warn!(%code, ?subject, ?detail, "health warning raised");

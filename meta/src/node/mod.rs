@@ -405,8 +405,12 @@ async fn serve(
         credentials.clone(),
     );
     let incoming = tls::grpc::incoming(sockets, credentials.clone()).map_ok(Accepted);
-    let forwarder =
-        Forwarder::new(Arc::clone(&node.consensus), Arc::clone(&node.probed), credentials);
+    let forwarder = Forwarder::new(
+        Arc::clone(&node.consensus),
+        Arc::clone(&node.probed),
+        Arc::clone(&node.warnings),
+        credentials,
+    );
     let access = move |routes| forwarder.wrap(routes);
     Server::builder()
         .layer(tower::layer::layer_fn(access))

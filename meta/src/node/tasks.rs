@@ -14,7 +14,7 @@ use crate::{
     issuer::custody,
     leader::{
         erasure, failover, handover, health, holders, host_names, jobs, join_tokens, placement,
-        planning, schedules, snapshot, space, tiering, voters, witnesses,
+        planning, schedules, snapshot, space, tiering, upgrade, voters, witnesses,
     },
     predictor::{self, Loops},
     raft::store::Store,
@@ -62,6 +62,7 @@ pub(super) fn spawn_all(
             until_closing!(planning::run(consensus, config, fleet, telemetry, warnings, absence)),
             "leader loop",
         ),
+        (until_closing!(upgrade::run(consensus, fleet, warnings)), "upgrade"),
         (until_closing!(create_snapshots(consensus, config)), "snapshots"),
         (until_closing!(change_log::run(consensus, fleet, reviewer)), "change log"),
         (

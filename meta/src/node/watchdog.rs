@@ -11,9 +11,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     consensus::Consensus,
-    leader::health::peers,
     raft::{
         disk::{TICK, Withdrawal},
+        peers,
         store::Store,
     },
 };

@@ -8,10 +8,7 @@ use tidewater_predict::{
     forecast::Model,
     planner::{self, Explanation},
 };
-use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
-    ids::{SegmentId, ServerId},
-};
+use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::{
     assumed::Assumed,
@@ -98,7 +95,7 @@ pub(crate) fn migration_speed(state: &ClusterState) -> (f64, f64) {
 
 /// Whether the state accepts decisions.
 pub(super) fn is_possible(state: &ClusterState) -> bool {
-    state.feature_level() >= SEGMENT_PLANNING && state.restoring().is_none()
+    state.restoring().is_none()
 }
 
 pub(super) fn policy(state: &ClusterState, wall_ms: u64) -> RoundLimits {

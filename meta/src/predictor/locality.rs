@@ -5,7 +5,7 @@ use tidewater_predict::{
     balancer::{Arrival, is_nearer, is_noticeable},
     planner::Hold,
 };
-use tidewater_proto::{feature_level::RELEASE_0_3, ids::VolumeId, record::SegmentRecord};
+use tidewater_proto::{ids::VolumeId, record::SegmentRecord};
 
 use super::{follow::required_stay_ms, usage::segments_of};
 use crate::{
@@ -101,7 +101,6 @@ impl Situation<'_> {
         let is_pending = state.pending_decisions().any(|row| row.recommendation.volume == volume);
         let is_leaving = matches!(reader.next, Some((Arrival::Announced, _)));
         let conditions = [
-            (state.feature_level() < RELEASE_0_3, "the cluster's upgrade is not finalized"),
             (state.migrations.homes.contains(&volume), Hold::Pinned.describe()),
             (mode == Mode::Off, "the planner is off"),
             (mode == Mode::Shadow, "the planner is in shadow mode"),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidewater_predict::affinity::Affinity;
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
+use tidewater_proto::ids::VolumeId;
 use tokio::{sync::broadcast::error::RecvError, task::JoinError};
 
 use super::{
@@ -284,9 +284,8 @@ impl Worker {
         models.forecast();
         let commands =
             plan(loops, &mut models, self.tenure.continues(&loops.consensus) && !is_stale);
-        let may_save = loops.consensus.view().state.feature_level() >= SEGMENT_PLANNING;
         let is_due = self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL);
-        if may_save && is_due && !self.awaits_history && !models.volumes.is_empty() {
+        if is_due && !self.awaits_history && !models.volumes.is_empty() {
             self.saved = Some(Instant::now());
             let shares = models.volumes.iter().map(|(id, v)| (id.0, v.profile.shares.clone()));
             let capacities = lock(&predictor.monitor).gauges.capacities.clone();

@@ -1,6 +1,9 @@
 //! The applied state, shared between the Raft state machine and its readers.
 
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{
+    PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+    atomic::{AtomicBool, Ordering},
+};
 
 use tidewater_proto::ids::Revision;
 use tokio::sync::watch;
@@ -30,6 +33,8 @@ pub(crate) struct Live {
     // tasks and a state is too large to copy for each read. Never held across an await.
     view: RwLock<View>,
     moved: watch::Sender<Revision>,
+    /// A copy of [`ClusterState::awaits_raise`], for callers that hold the lock or must not wait for it.
+    awaits_raise: AtomicBool,
 }
 
 impl View {
@@ -70,7 +75,8 @@ impl View {
 impl Live {
     pub(crate) fn new(view: View) -> Self {
         let moved = watch::Sender::new(view.revision());
-        Self { view: RwLock::new(view), moved }
+        let awaits_raise = view.state.awaits_raise().into();
+        Self { view: RwLock::new(view), moved, awaits_raise }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, View> {
@@ -81,8 +87,14 @@ impl Live {
         self.view.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notifies watchers that the view has advanced to `revision`.
+    /// See [`ClusterState::awaits_raise`]. Takes no lock.
+    pub(crate) fn awaits_raise(&self) -> bool {
+        self.awaits_raise.load(Ordering::Acquire)
+    }
+
+    /// Notifies watchers that the view has advanced to `revision`. The caller must have released the lock.
     pub(crate) fn announce(&self, revision: Revision) {
+        self.awaits_raise.store(self.read().state.awaits_raise(), Ordering::Release);
         self.moved.send_replace(revision);
     }
 

@@ -4,7 +4,7 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use openraft::{
-    BasicNode, OptionalSend, RaftNetworkFactory,
+    BasicNode, EntryPayload, OptionalSend, RaftNetworkFactory,
     entry::RaftEntry,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes, v2::RaftNetworkV2},
@@ -27,14 +27,15 @@ use tonic::{
 };
 
 use super::{
-    Snapshot, SnapshotMeta, TypeConfig, Vote,
+    Entry, Snapshot, SnapshotMeta, TypeConfig, Vote,
     acknowledged::refusal,
     disk::DiskMonitor,
     messages::{AppendReply, Ballot},
-    origin::Origin,
+    origin::{Origin, check_release},
     peers::{Client, Peers, connect},
     snapshot::SnapshotData,
 };
+use crate::state::command::Command;
 
 /// Metadata key for the target node id, so that another node at a reused address rejects the message.
 pub(crate) const TO_NODE: &str = "tidewater-to";
@@ -99,7 +100,24 @@ fn bad_address() -> RPCError<TypeConfig> {
     unreachable(&Status::invalid_argument("invalid meta node address"))
 }
 
+fn raises_level(entry: &Entry) -> bool {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return false };
+    matches!(proposal.command.unattributed(), Command::RaiseFeatureLevel { .. })
+}
+
 impl Connection {
+    /// Fails unless the target runs release 0.4.0 or later. An older node would ignore the fields that it does not know,
+    /// and keep a diverged state after its upgrade. The target is asked only if it has never answered this process.
+    async fn check_target_release(&self, limit: Duration) -> Result<(), RPCError<TypeConfig>> {
+        let peers = &self.local.peers;
+        let level = match peers.level(self.target) {
+            Some(level) => Some(level),
+            None => peers.ask_level(self.target, &self.listed, limit).await,
+        };
+        let level = level.ok_or_else(|| Status::unavailable("the meta node does not answer"));
+        level.and_then(|level| check_release(self.target, level)).map_err(|why| unreachable(&why))
+    }
+
     fn client(&mut self) -> Result<Client, RPCError<TypeConfig>> {
         let address = self.local.peers.address(self.target, &self.listed);
         if self.client.0 != address {
@@ -169,6 +187,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
         let Factory { peers, append_timeout, heartbeat_timeout, .. } = &self.local;
+        let limit = if rpc.entries.is_empty() { heartbeat_timeout } else { append_timeout };
+        if self.local.origin.is_raised() || rpc.entries.iter().any(raises_level) {
+            self.check_target_release(*limit).await?;
+        }
         let known = &peers.acknowledged;
         let term = rpc.vote.leader_id.term;
         if let Some(commit) = rpc.leader_commit {
@@ -178,7 +200,6 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         // Read before sending: a reply may be overtaken by later acknowledgements on another connection.
         let must_match = previous.is_some_and(|id| known.has_matched(self.target, term, id.index));
         let send = |request| async move { client.append(request).await };
-        let limit = if rpc.entries.is_empty() { heartbeat_timeout } else { append_timeout };
         match self.call(RPCTypes::AppendEntries, *limit, &rpc, send).await? {
             AppendReply::Success => {
                 let last = rpc.entries.last().map(RaftEntry::log_id).or(previous);
@@ -246,6 +267,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client().map_err(StreamingError::from)?;
+        if self.local.origin.is_raised() {
+            let checked = self.check_target_release(self.local.append_timeout).await;
+            checked.map_err(StreamingError::from)?;
+        }
         let (parts, queue) = mpsc::channel(PARTS_AHEAD);
         let disk = Arc::clone(&self.local.disk);
         let reader =

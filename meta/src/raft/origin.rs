@@ -7,11 +7,15 @@ use std::sync::{
 };
 
 use openraft::{EntryPayload, entry::RaftEntry as _};
+use tidewater_proto::feature_level::OLDEST;
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{Entry, live::Live, log::LogReader, store::StoreError};
 use crate::{
-    state::command::{Command, InitCluster},
+    state::{
+        command::{Command, InitCluster},
+        outcome::UPGRADE_REMEDY,
+    },
     sync::lock,
 };
 
@@ -76,6 +80,11 @@ impl Origin {
         self.live.read().state.cluster().map(|cluster| cluster.uuid.clone())
     }
 
+    /// Whether the applied state has a feature level that the releases before 0.4.0 do not support.
+    pub(super) fn is_raised(&self) -> bool {
+        self.live.read().state.feature_level() >= OLDEST
+    }
+
     /// The highest index that the log or the state has held since start-up.
     pub(super) fn reached(&self) -> u64 {
         self.logged.reached.load(Ordering::Acquire).max(self.live.read().revision().0)
@@ -111,6 +120,15 @@ impl Origin {
         }
         Err(Status::failed_precondition(format!("this node belongs to cluster {own}")))
     }
+}
+
+/// Refuses meta node `node` if the highest level that it supports is too low for a raised cluster.
+pub(super) fn check_release(node: u64, supported_level: u32) -> Result<(), Status> {
+    if supported_level >= OLDEST {
+        return Ok(());
+    }
+    let message = format!("meta node {node} is older than release 0.4.0: {UPGRADE_REMEDY}");
+    Err(Status::failed_precondition(message))
 }
 
 #[cfg(test)]

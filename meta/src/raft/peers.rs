@@ -1,8 +1,12 @@
 //! Addresses of the other meta nodes, and the connections used for elections.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, error::Error, sync::Mutex, time::Duration};
 
-use tidewater_proto::{meta_client::endpoint, rpc::raft_client::RaftClient, tls};
+use tidewater_proto::{
+    meta_client::endpoint,
+    rpc::{self, meta_client::MetaClient, raft_client::RaftClient},
+    tls,
+};
 use tonic::transport::Channel;
 
 use super::{acknowledged::Acknowledged, links::Links, network::MESSAGE_BYTES_MAX};
@@ -21,6 +25,8 @@ pub(crate) struct Peers {
     /// openraft creates a client for each vote request. Sharing one saves a handshake within the election
     /// timeout.
     ballots: Mutex<BTreeMap<u64, (String, Option<Client>)>>,
+    /// The highest feature level that each node supported when it last answered. Raft messages carry no level.
+    levels: Mutex<BTreeMap<u64, u32>>,
 }
 
 /// A client that connects on first use, or `None` if the address is malformed.
@@ -29,6 +35,15 @@ pub(super) fn connect(address: &str) -> Option<Client> {
     let channel = tls::grpc::channel(&endpoint, tls::current().ok()?.as_ref());
     let client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     Some(client.max_encoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// Makes one attempt, so that a refused connection is reported at once.
+pub(crate) async fn status(
+    address: &str,
+) -> Result<rpc::StatusReply, Box<dyn Error + Send + Sync>> {
+    let channel = tls::grpc::channel(&endpoint(address)?, tls::current()?.as_ref());
+    let reply = MetaClient::new(channel).status(rpc::StatusRequest {}).await;
+    Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }
 
 impl Peers {
@@ -64,10 +79,29 @@ impl Peers {
         client.clone()
     }
 
+    /// The highest feature level that `node` supports, if it has ever answered.
+    pub(crate) fn level(&self, node: u64) -> Option<u32> {
+        lock(&self.levels).get(&node).copied()
+    }
+
+    pub(crate) fn set_level(&self, node: u64, level: u32) {
+        lock(&self.levels).insert(node, level);
+    }
+
+    /// Asks `node` for its [level](Self::level), and records it. Returns `None` without an answer within `limit`.
+    pub(crate) async fn ask_level(&self, node: u64, listed: &str, limit: Duration) -> Option<u32> {
+        let address = self.address(node, listed);
+        let reply = tokio::time::timeout(limit, Box::pin(status(&address))).await.ok()?.ok()?;
+        let level = (reply.node == node).then_some(reply.supported_level)?;
+        self.set_level(node, level);
+        Some(level)
+    }
+
     /// Forgets the nodes for which `is_member` is false.
     pub(crate) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         lock(&self.moved).retain(|(node, _), _| is_member(*node));
         lock(&self.ballots).retain(|node, _| is_member(*node));
+        lock(&self.levels).retain(|node, _| is_member(*node));
         self.links.retain(&is_member);
         self.acknowledged.retain(is_member);
     }

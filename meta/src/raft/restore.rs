@@ -8,6 +8,7 @@ use std::{
 
 use openraft::{BasicNode, Membership};
 use rocksdb::WriteBatch;
+use tidewater_proto::ids::Revision;
 
 use super::{
     LogId, StoredMembership, Vote, backup, log, machine, snapshot,
@@ -18,7 +19,10 @@ use crate::{
     environment::{Environment as _, System},
     state::{
         ClusterState,
-        apply::restore::{begin, beyond},
+        apply::{
+            raise_offline,
+            restore::{begin, beyond},
+        },
     },
 };
 
@@ -74,9 +78,8 @@ pub struct Restored {
 }
 
 /// Restores `backup`, a backup file or a copied `snapshots/<n>` directory, into `config.dir` as a single-node
-/// cluster. Once
-/// started, the node waits for `servers` chunkservers to report their replicas, raises every epoch and token
-/// above the reported values, and then serves requests.
+/// cluster. Once started, the node waits for `servers` chunkservers to report their replicas, raises every epoch and
+/// token above the reported values, and then serves requests. A backup below feature level 5 is raised to that level.
 ///
 /// # Errors
 ///
@@ -104,7 +107,9 @@ pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Resto
     if config.dir.join("db").exists() {
         return Err(RestoreError::Exists { dir: config.dir.clone() });
     }
-    let from = numbers_from(System::new().wall_ms());
+    let now_ms = System::new().wall_ms();
+    let from = numbers_from(now_ms);
+    raise_offline(&mut state, Revision(last.index), now_ms);
     begin(&mut state, servers, from);
     let store = Store::open(&config.dir, config.node)?;
     let mut batch = WriteBatch::default();

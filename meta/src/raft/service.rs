@@ -21,7 +21,7 @@ use super::{
     disk::DiskMonitor,
     messages::AppendReply,
     network::{SnapshotHeader, TO_NODE},
-    origin::Origin,
+    origin::{Origin, check_release},
     peers::Peers,
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
 };
@@ -89,6 +89,10 @@ impl RaftService {
         let last = message.last_log_id.as_ref().map_or(0, |last| last.index);
         self.origin.check_may_vote(request.metadata(), last)?;
         let candidate = message.vote.leader_id.voted_for;
+        // An older node lacks the entry that raised the level, so it cannot win, but its terms would depose the leader.
+        if let Some(level) = self.peers.level(candidate).filter(|_| self.origin.is_raised()) {
+            check_release(candidate, level)?;
+        }
         if self.peers.acknowledged.floors().get(&candidate).is_some_and(|&floor| last < floor) {
             return Err(Status::failed_precondition("the candidate has lost acknowledged entries"));
         }

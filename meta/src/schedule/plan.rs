@@ -100,7 +100,7 @@ pub(crate) fn plan(
         readers,
         sizes,
     };
-    batch::pack(state, planner.plan(&world))
+    batch::pack(&planner.plan(&world))
 }
 
 fn time_pauses(

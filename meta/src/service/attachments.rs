@@ -5,7 +5,7 @@ mod request;
 
 use std::time::Duration;
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::SessionId, rpc};
+use tidewater_proto::{ids::SessionId, rpc};
 
 use self::{
     decision::{Decision, Facts, Fencing, decide},
@@ -159,7 +159,7 @@ pub(super) fn reply(state: &ClusterState, row: &AttachmentRow) -> Reply<rpc::Att
         servers: wire::addresses(state),
         snapshot: describe_contents(state, SnapshotKey { volume: id, id: row.snapshot }),
         parent: state.snapshots.ancestors(id).next().and_then(|key| describe_contents(state, key)),
-        covers_ancestors: state.check_level(SEGMENT_PLANNING).is_ok(),
+        covers_ancestors: true,
         predecessors: Vec::new(),
         undecided: false,
     })

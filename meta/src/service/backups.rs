@@ -1,7 +1,6 @@
 //! The `Backups` gRPC service.
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_3,
     ids::VolumeId,
     rpc::{self, backups_server},
 };
@@ -33,12 +32,6 @@ fn grantee() -> Option<Grantee> {
     Some(Grantee { name: program.name.clone(), volumes: program.volumes.clone() })
 }
 
-/// Whether the cluster records repositories and schedules.
-async fn has_schedules(consensus: &Consensus) -> Reply<bool> {
-    consensus.linearized().await?;
-    Ok(consensus.view().state.check_level(RELEASE_0_3).is_ok())
-}
-
 async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
     consensus.execute(Command::Backup(op)).await
 }
@@ -50,7 +43,7 @@ async fn record_backup(
     let rpc::RecordBackupRequest { volume, backup, snapshot_id, snapshot_ms, location, repository } =
         request;
     let volume = VolumeId(volume);
-    if location.is_empty() || !has_schedules(consensus).await? {
+    if location.is_empty() {
         return run(consensus, Op::Record { volume, backup, snapshot_id, snapshot_ms }).await;
     }
     let last = LastBackup { id: backup, snapshot_id, snapshot_ms, finished_ms: 0 };
@@ -65,9 +58,7 @@ async fn expect_backups(
 }
 
 async fn report_schedule(consensus: &Consensus, request: rpc::ScheduleReport) -> Reply<rpc::Empty> {
-    if !has_schedules(consensus).await? {
-        return Ok(rpc::Empty {});
-    }
+    consensus.linearized().await?;
     let rpc::ScheduleReport { location, prefix, follows, every_ms, problems, .. } = request;
     let coverage = Coverage { location, prefix, follows, program: grantee() };
     let line = |text: &str| {

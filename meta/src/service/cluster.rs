@@ -12,7 +12,7 @@ use openraft::{
     errors::{InitializeError, RaftError},
 };
 use tidewater_proto::{
-    feature_level::SUPPORTED,
+    feature_level::{OLDEST, SUPPORTED},
     geometry::SEGMENT_BYTES,
     ids::ServerId,
     meta_client::{CallTimeouts, MetaClient, endpoint},
@@ -30,7 +30,7 @@ use crate::{
         ClusterState,
         apply::restore::awaited,
         command::{Command, InitCluster},
-        outcome::Rejected,
+        outcome::{Rejected, UPGRADE_REMEDY},
         rows::RestoreRow,
     },
 };
@@ -139,7 +139,9 @@ pub(super) async fn init_cluster(
     // address may prevent.
     let mut level = SUPPORTED;
     for voter in &request.nodes {
-        level = level.min(check_new(voter).await?.supported_level);
+        let supported_level = check_new(voter).await?.supported_level;
+        consensus.peers.set_level(voter.id, supported_level);
+        level = level.min(supported_level);
     }
     match consensus.commit(consensus.raft.initialize(voters)).await? {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -165,7 +167,7 @@ pub(super) fn check_address(address: &str) -> Reply<()> {
     endpoint(address).map(|_| ()).map_err(|_| invalid)
 }
 
-/// Checks that the node at this address has the expected id and belongs to no cluster.
+/// Checks that the node at this address has the expected id, belongs to no cluster, and is not too old.
 async fn check_new(node: &rpc::MetaNode) -> Reply<rpc::StatusReply> {
     let unfit =
         |why: String| Failure::NoNewNode { id: node.id, address: node.address.clone(), why };
@@ -180,6 +182,9 @@ async fn check_new(node: &rpc::MetaNode) -> Reply<rpc::StatusReply> {
     }
     if status.node != node.id {
         return Err(unfit(format!("it is node {}", status.node)));
+    }
+    if status.supported_level < OLDEST {
+        return Err(unfit(format!("it is older than release 0.4.0: {UPGRADE_REMEDY}")));
     }
     Ok(status)
 }
@@ -244,9 +249,12 @@ pub(super) async fn add_learner(
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([request.id]));
         consensus.change_members(JOIN_TIMEOUT, change).await?;
     }
-    let level = consensus.view().state.feature_level();
+    let level = consensus.view().state.feature_level().max(OLDEST);
     if upgrade::level_of(&request.address).await.is_some_and(|supported| supported < level) {
-        let message = format!("meta node {} does not support feature level {level}", request.id);
+        let message = format!(
+            "meta node {} does not support feature level {level}: {UPGRADE_REMEDY}",
+            request.id
+        );
         return Err(Rejected::conflict(message).into());
     }
     consensus.forget_removed_peers();

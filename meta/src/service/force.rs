@@ -1,4 +1,4 @@
-//! Forced recovery from one replica: the `Force` gRPC service, and `Meta.ForceSegment`.
+//! Forced recovery from one replica: the `Force` gRPC service.
 
 mod decision;
 
@@ -43,7 +43,7 @@ fn servers(state: &ClusterState, consensus: &Consensus, fleet: &Fleet) -> Server
     let now = consensus.now();
     let detector = fleet.detector();
     let liveness = state.servers.iter().map(|(&id, _)| (id, detector.judge(id, now)));
-    Servers { liveness: liveness.collect(), level: state.feature_level() }
+    Servers { liveness: liveness.collect() }
 }
 
 fn case<'a>(record: &'a SegmentRecord, servers: &'a Servers, fleet: &Fleet) -> Case<'a> {
@@ -200,26 +200,6 @@ fn is_refusal(failure: &Failure) -> bool {
             | Failure::BetterReplica { .. }
             | Failure::KeptIsLost { .. }
     )
-}
-
-/// Forces an unavailable segment to continue from the replica on one server.
-pub(super) async fn force_segment(
-    consensus: &Consensus,
-    fleet: &Fleet,
-    request: rpc::ForceSegmentRequest,
-) -> Reply<rpc::Segment> {
-    consensus.authoritative().await?;
-    let forcing = Forcing {
-        consensus,
-        fleet,
-        actor: &request.actor,
-        reason: &request.reason,
-        damaged: request.damaged,
-        only_blocked: false,
-    };
-    let segment = id(request.volume, request.index);
-    forcing.run(segment, ServerId(request.keep_server)).await?;
-    Ok(forcing.record(segment)?.as_ref().into())
 }
 
 /// The parts of a request that its segments share.

@@ -59,7 +59,7 @@ async fn list_volume_health(
     let mut only = None;
     if !request.volume.is_empty() {
         let id = find_volume(&consensus.view().state, &request.volume)?.id;
-        if telemetry.is_on(&consensus.view().state) {
+        if telemetry.is_on() {
             telemetry::refresh_sizes(consensus, telemetry, id).await;
         }
         only = Some(id);

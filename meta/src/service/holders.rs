@@ -3,7 +3,6 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
     ids::{SessionId, VolumeId},
     rpc::{self, attachments_server},
 };
@@ -194,9 +193,7 @@ async fn create_temporary_snapshot(
     snapshotter: &Arc<Snapshotter>,
     request: rpc::CreateSnapshotRequest,
 ) -> Reply<rpc::ListSnapshotsReply> {
-    consensus.linearized().await?;
-    let temporary = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
-    snapshot::take(consensus, snapshotter, request, temporary).await
+    snapshot::take(consensus, snapshotter, request, true).await
 }
 
 async fn release_snapshot(

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
     ids::SessionId,
     rpc::{self, jobs_server},
 };
@@ -86,7 +85,7 @@ async fn list_jobs(
     }
     Ok(rpc::ListJobsReply {
         jobs: all.into_iter().map(|job| describe(state, job)).collect(),
-        tracks_client_jobs: state.check_level(SEGMENT_PLANNING).is_ok(),
+        tracks_client_jobs: true,
     })
 }
 

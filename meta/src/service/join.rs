@@ -69,7 +69,6 @@ async fn list_join_tokens(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::Jo
     consensus.linearized().await?;
     let view = consensus.view();
     view.state.cluster().ok_or(Rejected::NoCluster)?;
-    view.state.check_level(SEGMENT_PLANNING)?;
     let tokens =
         view.state.security.join.tokens.iter().map(|(id, row)| describe(consensus, id, row));
     let mut tokens: Vec<_> = tokens.collect();
@@ -113,6 +112,7 @@ fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {
 
 /// Records that meta node `id` is leaving. A node with an empty disk must never get an id that has voted.
 pub(super) async fn retire_meta_id(consensus: &Consensus, id: u64) -> Reply<()> {
+    // Removing an old meta node can unblock the raise, so this also runs at the lowest levels.
     let is_possible = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
     if is_possible && consensus.check_decides().is_ok() {
         consensus.propose(Command::Join(Op::RetireMetaId { id })).await?;

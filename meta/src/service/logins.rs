@@ -8,7 +8,6 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use tidewater_proto::{
-    feature_level::RELEASE_0_4,
     rpc::{self, logins_server},
     tls::pki::{Certificate, Line, Terms},
 };
@@ -96,7 +95,6 @@ async fn create_login_link(
         );
     }
     consensus.linearized().await?;
-    consensus.view().state.check_level(RELEASE_0_4)?;
     let chain = caller_chain();
     if !chain.is_empty() {
         check_certified()?;

@@ -6,8 +6,8 @@ use tidewater_proto::rpc::{self, meta_server};
 use tonic::Request;
 
 use super::{
-    Answer, answer, attachments, cluster, force, replica_sets, segments, servers, unary_service,
-    volumes, watch,
+    Answer, answer, attachments, cluster, replica_sets, segments, servers, unary_service, volumes,
+    watch,
 };
 
 unary_service! {
@@ -44,7 +44,6 @@ unary_service! {
     detach(consensus; DetachRequest) -> Empty in attachments;
     ensure_segment(consensus, config, fleet, absence; SegmentRequest) -> Segment in segments;
     move_primary(consensus, fleet; MovePrimaryRequest) -> Segment in segments;
-    force_segment(consensus, fleet; ForceSegmentRequest) -> Segment in force;
     list_events(consensus; ListEventsRequest) -> ListEventsReply in cluster;
     {
         type WatchStream = watch::Stream;

@@ -44,7 +44,6 @@ unary_service! {
 }
 
 fn parse(state: &ClusterState, request: &rpc::StartMigrationRequest) -> Result<Request, Rejected> {
-    state.check_upgraded()?;
     let volume = find_volume(state, &request.volume)?;
     let destination = match (request.tier(), request.servers.as_slice()) {
         (rpc::Tier::Nvme, []) => Destination::Tier(Tier::Nvme),

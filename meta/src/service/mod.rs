@@ -50,7 +50,6 @@ mod telemetry;
 mod tiering;
 mod upgrade;
 mod volumes;
-mod warnings;
 mod watch;
 mod wire;
 
@@ -114,7 +113,6 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     telemetry::register(handles, &mut routes);
     tiering::register(handles, &mut routes);
     upgrade::register(handles, &mut routes);
-    warnings::register(handles, &mut routes);
     routes.routes()
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_4,
     ids::VolumeId,
     protection::{Timetable, Zone},
     rpc::{self, policies_server},
@@ -96,7 +95,6 @@ fn preview(
     revision: u64,
     wall_ms: u64,
 ) -> Result<rpc::SetPolicyReply, Rejected> {
-    state.check_level(RELEASE_0_4)?;
     let settings = check_set(state, name, settings, revision)?;
     let current = state.policy_named(name).ok();
     let id = current.map_or(0, |policy| policy.id);
@@ -215,11 +213,6 @@ async fn assign_policy(
     consensus: &Consensus,
     rpc::AssignPolicyRequest { volume, policy }: rpc::AssignPolicyRequest,
 ) -> Reply<rpc::Empty> {
-    consensus.linearized().await?;
-    // The CSI driver clears the assignment of each volume that it hides, also before an upgrade is finalized.
-    if policy.is_empty() && consensus.view().state.check_level(RELEASE_0_4).is_err() {
-        return Ok(rpc::Empty {});
-    }
     run(consensus, Op::Assign { volume, policy: (!policy.is_empty()).then_some(policy) }).await
 }
 

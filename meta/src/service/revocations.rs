@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
     ids::MetaId,
     reason::Reason,
     rpc::{self, revocations_server},
@@ -66,7 +65,6 @@ pub(super) async fn publish_revocations(
     // Concurrent publications would refuse each other.
     let _turn = publishing.lock().await;
     consensus.linearized().await?;
-    consensus.view().state.check_level(SEGMENT_PLANNING)?;
     let Ok(Some(credentials)) = tls::current() else {
         return Err(Rejected::conflict("the meta leader does not use TLS").into());
     };

@@ -2,7 +2,7 @@
 
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{DATA_SERVICES, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, SUPPORTED},
+    feature_level::{OLDEST, RELEASE_0_5, SUPPORTED},
     ids::{RunId, ServerId, VolumeId},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -26,7 +26,7 @@ use crate::{
     state::{
         apply::{recovery, restore::is_awaited},
         command::{Command, RegisterServer, ReportCopies, UpdateServer},
-        outcome::{Applied, Rejected},
+        outcome::{Applied, Rejected, UPGRADE_REMEDY},
         rows::Device,
     },
     telemetry::Telemetry,
@@ -66,9 +66,10 @@ pub(super) async fn register_server(
         control: address.control,
         shards: address.shards,
         devices: wire::devices(request.devices)?,
+        // Servers also register before the raise, when the log cannot carry this field.
         is_unverified: request.server != 0
             && request.recorded_runs.is_empty()
-            && consensus.view().state.feature_level() >= RELEASE_0_4,
+            && consensus.view().state.feature_level() >= OLDEST,
     };
     local_address::check(consensus, fleet, &args, &request.host_addresses).await?;
     let run = args.run;
@@ -111,9 +112,9 @@ pub(super) async fn register_server(
 /// below level 5 would ignore that a set is recovering, and acknowledge writes on one disk.
 fn check_level(consensus: &Consensus, supported: u32) -> Reply<()> {
     let level = consensus.view().state.feature_level();
-    if level >= RELEASE_0_3 && supported < level {
+    if supported < level {
         return Err(Rejected::conflict(format!(
-            "the chunkserver supports feature level {supported}, but the cluster is at level {level}; upgrade it"
+            "the chunkserver supports feature level {supported}, but the cluster is at level {level}: {UPGRADE_REMEDY}"
         ))
         .into());
     }
@@ -139,6 +140,7 @@ pub(super) async fn heartbeat(
     request: rpc::HeartbeatRequest,
 ) -> Reply<rpc::HeartbeatReply> {
     let term = consensus.check_leads()?;
+    check_level(consensus, request.supported_level)?;
     lineage::check_not_superseded(consensus, request.known_revision)?;
     let server = ServerId(request.server);
     let mut beat = Heartbeat {
@@ -204,12 +206,7 @@ pub(super) async fn heartbeat(
     commit_log_reports(consensus, server, &request.logs).await;
     let view = consensus.view();
     let state = &view.state;
-    let feature_level = fleet.detector().common_level(state.feature_level());
-    let verify = if feature_level >= DATA_SERVICES {
-        verification::orders(state, server)
-    } else {
-        Vec::new()
-    };
+    let feature_level = state.feature_level();
     let background = rpc::BackgroundOrder {
         urgent_migration: migration::is_urgent_on(state, server),
         ..predictor.troughs(server, consensus.now())
@@ -226,7 +223,7 @@ pub(super) async fn heartbeat(
         may_leave,
         feature_level,
         revision: if feature_level >= RELEASE_0_5 { view.revision().0 } else { 0 },
-        verify,
+        verify: verification::orders(state, server),
         shares: request.shares_version.and_then(|known| shares.newer_than(state, known)),
         keys_version: state.keys_version(),
         telemetry: telemetry.order(state, server),

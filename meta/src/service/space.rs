@@ -24,7 +24,6 @@ async fn list_space_forecasts(
     _: rpc::Empty,
 ) -> Reply<rpc::ListSpaceForecastsReply> {
     consensus.linearized().await?;
-    consensus.view().state.check_upgraded()?;
     let map = Arc::clone(fleet.detector().space_map());
     let forecast = |(scope, &usage): (&Scope, &Usage)| {
         let (kind, name) = scope.labels();

@@ -66,7 +66,6 @@ async fn report_resources(
     check_host(&report.host)?;
     let is_known = {
         let state = &consensus.view().state;
-        state.check_upgraded()?;
         // Promotions register a supervised program's instance. A fenced one must not register itself again.
         state.failover.programs.contains(&report.program)
             || state
@@ -109,7 +108,6 @@ async fn report_round_trips(
         telemetry::accept(consensus, telemetry, Report::RoundTrips(report));
     }
     let state = &consensus.view().state;
-    state.check_upgraded()?;
     let due = state.servers.iter().filter(|(id, _)| telemetry.claim_round_trip(&host, **id));
     let measure = due.take(MEASURED_MAX).map(|(_, row)| (&row.address).into()).collect();
     Ok(rpc::RoundTripReportReply { measure })

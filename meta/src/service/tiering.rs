@@ -133,7 +133,6 @@ async fn await_reports(
     is_ready: impl Fn(&rpc::TierReport) -> bool,
 ) -> Reply<()> {
     consensus.linearized().await?;
-    consensus.view().state.check_upgraded()?;
     let is_pending = || {
         let servers: Vec<_> = consensus.view().state.servers.iter().map(|(&id, _)| id).collect();
         let is_alive = |id: &ServerId| !fleet.detector().judge(*id, consensus.now()).is_dead();

@@ -13,7 +13,7 @@ use tidewater_proto::{
 use super::{gates, unary_service};
 use crate::{
     consensus::{Consensus, Reply},
-    leader::{failover::Failover, jobs::await_heartbeats},
+    leader::{failover::Failover, jobs::await_heartbeats, upgrade::server_levels},
     reports::Fleet,
     state::{command::Command, outcome::Rejected},
 };
@@ -52,17 +52,9 @@ async fn get_upgrade_status(
         });
     }
     let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(consensus, fleet));
+    processes.extend(server_levels(consensus, fleet));
     let view = consensus.view();
-    let now = consensus.now();
-    let outdated_relays = gates::outdated(&view.state, failover, term, now);
-    let detector = fleet.detector();
-    for (&id, row) in view.state.servers.iter() {
-        // An earlier run may have used another binary.
-        let beat = detector.beat(id).filter(|beat| beat.run == row.run);
-        let beat = beat.filter(|_| !detector.judge(id, now).is_dead());
-        let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
-        processes.push(rpc::ProcessLevel { name: id.to_string(), supported_level });
-    }
+    let outdated_relays = gates::outdated(&view.state, failover, term, consensus.now());
     let level = view.state.feature_level();
     Ok(rpc::UpgradeStatus { level, supported_level: SUPPORTED, processes, outdated_relays })
 }

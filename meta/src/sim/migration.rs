@@ -83,11 +83,6 @@ impl SimMeta {
         row.into_iter().flat_map(|row| &row.destinations).copied().collect()
     }
 
-    /// The feature level that heartbeat replies announce.
-    pub fn feature_level(&self) -> u32 {
-        self.state.feature_level()
-    }
-
     /// The verification orders for a heartbeat reply to `server`.
     pub fn verify_orders(&self, server: ServerId) -> Vec<rpc::VerifyOrder> {
         verification::orders(&self.state, server)

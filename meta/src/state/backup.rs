@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level,
     ids::VolumeId,
     rpc::StandbyProblemKind,
     tls::{Identity, Role},
@@ -154,17 +153,6 @@ pub(crate) enum Op {
         location: String,
         program: Option<Grantee>,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Record { .. } | Self::Expect { .. } => feature_level::SEGMENT_PLANNING,
-            Self::RecordIn { .. } | Self::Report(_) | Self::Forget { .. } => {
-                feature_level::RELEASE_0_3
-            }
-        }
-    }
 }
 
 impl ClusterState {

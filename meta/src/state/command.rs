@@ -7,17 +7,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{
-        BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, SEGMENT_PLANNING,
-        SUPPORTED,
-    },
+    feature_level::SUPPORTED,
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SegmentRecord, SetChange},
     rpc,
 };
 
 use super::{
-    backup, erasure, failover, handover, hosts, job, join, keys, layout, limits, migration,
+    backup, erasure, failover, handover, hosts, job, join, layout, limits, migration,
     precondition::Precondition,
     predict, protection, quota,
     revocations::Publish,
@@ -239,12 +236,6 @@ pub(crate) struct CreateVolume {
     pub(crate) keys: Option<rpc::KeySlots>,
 }
 
-impl CreateVolume {
-    pub(super) fn required_level(&self) -> u32 {
-        keys::required_level(self.keys.as_ref())
-    }
-}
-
 /// Attaches a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attach {
@@ -280,12 +271,6 @@ pub(crate) struct Terms {
     pub(crate) accepts_handover: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) standby_role: Option<standby::Role>,
-}
-
-impl Attach {
-    pub(crate) fn required_level(&self) -> u32 {
-        if is_default(&self.terms) { self.liveness.required_level() } else { RELEASE_0_2 }
-    }
 }
 
 /// Places a segment for the first time.
@@ -378,53 +363,6 @@ impl Command {
     /// The command without its [`By`](Self::By) wrapper, which names an authenticated actor.
     pub(crate) fn unattributed(&self) -> &Self {
         if let Self::By { command, .. } = self { command } else { self }
-    }
-
-    /// The lowest feature level at which every meta node can read the command. It stays out of the log below that.
-    ///
-    /// Neither this match nor those of the `Op` types has a wildcard arm, so a new variant must choose a level.
-    pub(crate) fn required_level(&self) -> u32 {
-        match self {
-            Self::ChangeSet(ChangeSet { change: SetChange::Recover { .. }, .. })
-            | Self::RegisterServer(RegisterServer { is_unverified: true, .. })
-            | Self::RecordConsoleAction { .. }
-            | Self::ReportLogs { .. }
-            | Self::Certificates(_)
-            | Self::Protection(_) | Self::Host(_) => RELEASE_0_4,
-            Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
-            | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
-            | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
-            | Self::RemoveProgram { .. } | Self::AttachReady { .. } | Self::Detach { .. }
-            | Self::CreateSegment(_) | Self::ChangeSet(_) | Self::AddLearner(_) | Self::Retire { .. }
-            | Self::ReportActive { .. } | Self::ReportDeleted { .. } | Self::ReportCopies(_) | Self::FinishRestore { .. }
-            // Proposed only once every node supports the new level.
-            | Self::RaiseFeatureLevel { .. } => BASE,
-            Self::CreateVolume(args) => args.required_level(),
-            Self::SetKeys(_) => RELEASE_0_3,
-            Self::Clients(_) => tidewater_proto::feature_level::RELEASE_0_5,
-            Self::Attach(args) => args.required_level(),
-            Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
-            Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
-            Self::SetReplicas { .. } => DATA_SERVICES,
-            Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
-            Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
-            Self::Guarded { command, .. } => command.required_level().max(RELEASE_0_5),
-            Self::Job(op) => op.required_level(),
-            Self::Backup(op) => op.required_level(),
-            Self::Join(op) => op.required_level(),
-            Self::Limits(op) => op.required_level(),
-            Self::Layout(op) => op.required_level(),
-            Self::Quota(op) => op.required_level(),
-            Self::Migration(op) => op.required_level(),
-            Self::Snapshot(op) => op.required_level(),
-            Self::Slo(op) => op.required_level(),
-            Self::Predict(op) => op.required_level(),
-            Self::Tiering(op) => op.required_level(),
-            Self::Erasure(op) => op.required_level(),
-            Self::Failover(op) => op.required_level(),
-            Self::Handover(op) => op.required_level(),
-            Self::Standby(op) => op.required_level(),
-        }
     }
 
     /// Whether the command is allowed while a restore is collecting reports.

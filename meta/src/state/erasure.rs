@@ -14,7 +14,6 @@ use tidewater_proto::{
         Base, BaseId, BaseState, ChunkSet, Coding, CodingPolicy, Fragment, FragmentDescription,
         FragmentHash,
     },
-    feature_level,
     ids::{Epoch, ReplicaId, Revision, SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
 };
@@ -48,17 +47,6 @@ pub(crate) enum Op {
     Thaw { volume: String },
     /// Changes the coding of one segment.
     Segment { segment: SegmentId, change: Change },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::SetPolicy { .. }
-            | Self::Encode { .. }
-            | Self::Thaw { .. }
-            | Self::Segment { .. } => feature_level::DATA_SERVICES,
-        }
-    }
 }
 
 /// A change of one segment's coding. Each names the state that its proposer saw, and is rejected if that is stale.

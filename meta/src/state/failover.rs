@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level,
     gate_lease::PROBE_SUFFIX,
     ids::{RunId, SessionId, VolumeId},
 };
@@ -125,17 +124,6 @@ pub(crate) enum Op {
         generation: u64,
         transition: Transition,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Define { .. }
-            | Self::SetEnabled { .. }
-            | Self::SetPaused { .. }
-            | Self::Advance { .. } => feature_level::DATA_SERVICES,
-        }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

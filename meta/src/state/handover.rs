@@ -2,10 +2,7 @@
 //! The move of a volume's exclusive lock to an announced host. See docs/internals/handover.md.
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{
-    feature_level::{RELEASE_0_2, RELEASE_0_3, RELEASE_0_5},
-    ids::{SessionId, VolumeId},
-};
+use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{
     ClusterState,
@@ -86,20 +83,6 @@ pub(crate) enum Op {
         session: SessionId,
         cause: String,
     },
-}
-
-impl Op {
-    pub(crate) fn required_level(&self) -> u32 {
-        match self {
-            Self::Announce { .. }
-            | Self::Withdraw { .. }
-            | Self::Expire { .. }
-            | Self::Claim { .. }
-            | Self::Yield { .. } => RELEASE_0_2,
-            Self::SkipSnapshot { .. } => RELEASE_0_3,
-            Self::Decline { .. } => RELEASE_0_5,
-        }
-    }
 }
 
 impl Handover {

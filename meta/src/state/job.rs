@@ -4,10 +4,7 @@
 //! The other jobs have no rows here: they are derived from orders, drains and migrations.
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{
-    feature_level,
-    ids::{ServerId, SessionId, VolumeId},
-};
+use tidewater_proto::ids::{ServerId, SessionId, VolumeId};
 
 use super::{ClusterState, command::CreateVolume, table::tables};
 
@@ -105,25 +102,6 @@ pub(crate) enum Op {
     CancelThaw {
         volume: VolumeId,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::BeginImport { volume, .. } => {
-                volume.required_level().max(feature_level::SEGMENT_PLANNING)
-            }
-            Self::BeginRollback { .. }
-            | Self::LockRollback { .. }
-            | Self::BeginFlatten { .. }
-            | Self::FinishImport { .. }
-            | Self::Progress { .. }
-            | Self::Abandon { .. }
-            | Self::Cancel { .. }
-            | Self::CancelEncode { .. }
-            | Self::CancelThaw { .. } => feature_level::SEGMENT_PLANNING,
-        }
-    }
 }
 
 impl Tables {

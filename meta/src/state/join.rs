@@ -10,7 +10,7 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, reason::Reason};
+use tidewater_proto::reason::Reason;
 
 use super::{
     named::named,
@@ -180,18 +180,4 @@ pub(crate) enum Op {
     RetireMetaId {
         id: u64,
     },
-}
-
-impl Op {
-    pub(crate) fn required_level(&self) -> u32 {
-        match self {
-            Self::Create { .. }
-            | Self::Claim { .. }
-            | Self::Finish { .. }
-            | Self::Delete { .. }
-            | Self::Sweep
-            | Self::RetireMetaId { .. } => feature_level::SEGMENT_PLANNING,
-            Self::CreateForHosts { .. } | Self::Enrol { .. } => feature_level::RELEASE_0_4,
-        }
-    }
 }

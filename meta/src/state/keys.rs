@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The key slots of encrypted volumes. Table tags 180 to 184 are reserved for them.
 
-use tidewater_proto::{feature_level, ids::VolumeId, rpc};
+use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{
     ClusterState,
@@ -13,11 +13,6 @@ tables! {
     rows: VolumeId => rpc::VolumeKeys = 180,
     /// The log index of the last change of `rows`.
     version: Single => u64 = 181,
-}
-
-/// The level that a command needs because of the slots that it carries. Released nodes would ignore them.
-pub(super) fn required_level(keys: Option<&rpc::KeySlots>) -> u32 {
-    keys.map_or(feature_level::BASE, |_| feature_level::RELEASE_0_3)
 }
 
 impl ClusterState {

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::feature_level;
 
 use super::{
     ClusterState,
@@ -39,16 +38,6 @@ pub(crate) enum Op {
     ChooseLeader {
         node: u64,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::DefaultReplicas { .. } | Self::Role { .. } | Self::ChooseLeader { .. } => {
-                feature_level::RELEASE_0_4
-            }
-        }
-    }
 }
 
 impl ClusterState {

@@ -42,18 +42,6 @@ pub(crate) enum Op {
     Create { volume: CreateVolume, changes: Vec<Change> },
 }
 
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        let (Self::Set { changes, .. } | Self::Create { changes, .. }) = self;
-        let levels = changes.iter().map(|(setting, _)| setting.definition().level);
-        let created = match self {
-            Self::Set { .. } => None,
-            Self::Create { volume, .. } => Some(volume.required_level()),
-        };
-        levels.chain(created).fold(feature_level::SEGMENT_PLANNING, u32::max)
-    }
-}
-
 impl Limits {
     pub(super) fn with(mut self, &(setting, value): &Change) -> Self {
         self.0.set(setting, value);

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level,
     ids::{Epoch, ReplicaId, SegmentId, ServerId, VolumeId},
     record::{Member, SegmentRecord},
 };
@@ -280,21 +279,6 @@ pub(crate) enum Op {
         volume: String,
         actor: String,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Start(_)
-            | Self::Advance { .. }
-            | Self::Age { .. }
-            | Self::SetPaused { .. }
-            | Self::RollBack { .. }
-            | Self::Certify(_)
-            | Self::Release(_) => feature_level::DATA_SERVICES,
-            Self::Unpin { .. } => feature_level::SEGMENT_PLANNING,
-        }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

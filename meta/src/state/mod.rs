@@ -17,6 +17,7 @@ pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod keys;
 pub(crate) mod layout;
+mod levels;
 pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod named;
@@ -321,9 +322,9 @@ impl ClusterState {
         )))
     }
 
-    /// Fails until the cluster has left feature level 0.
-    pub(crate) fn check_upgraded(&self) -> Result<(), Rejected> {
-        self.check_level(feature_level::DATA_SERVICES)
+    /// Whether the cluster is of an old release, and its level has yet to be raised to the oldest that this build serves.
+    pub(crate) fn awaits_raise(&self) -> bool {
+        self.cluster().is_some() && self.feature_level() < feature_level::OLDEST
     }
 
     /// The progress of the current restore, if any.

@@ -10,6 +10,9 @@ use tidewater_proto::{
 
 pub(crate) type Outcome = Result<Applied, Rejected>;
 
+/// Ends every refusal of a process whose release is too old.
+pub(crate) const UPGRADE_REMEDY: &str = "upgrade it to this release; a cluster older than 0.4.0 upgrades with all its processes stopped";
+
 /// The result of an accepted command, with the id of the affected object where needed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -8,10 +8,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 use tidewater_predict::balancer::defaults;
-use tidewater_proto::{
-    feature_level,
-    ids::{ServerId, VolumeId},
-};
+use tidewater_proto::ids::{ServerId, VolumeId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -312,31 +309,6 @@ pub(crate) enum Op {
         outcome: String,
         paid: Option<bool>,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Decide { recommendation, .. } | Self::HandOver { recommendation }
-                if recommendation.reason == Reason::Proximity =>
-            {
-                feature_level::RELEASE_0_3
-            }
-            Self::SetFollowing { .. } => feature_level::RELEASE_0_3,
-            Self::Decide { recommendation, .. } if !recommendation.moves.is_empty() => {
-                feature_level::SEGMENT_PLANNING
-            }
-            Self::HandOver { .. } | Self::ApproveHandover { .. } | Self::Tally(_) => {
-                feature_level::SEGMENT_PLANNING
-            }
-            Self::Set { .. }
-            | Self::Retrain { .. }
-            | Self::Decide { .. }
-            | Self::Approve { .. }
-            | Self::Veto { .. }
-            | Self::Settle { .. } => feature_level::DATA_SERVICES,
-        }
-    }
 }
 
 /// The time between two logged times. After a large clock step in either direction, waits end instead of lasting

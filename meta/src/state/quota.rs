@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, ids::VolumeId, rpc};
+use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{
     ClusterState,
@@ -30,14 +30,6 @@ tables! {
 pub(crate) enum Op {
     Prefix { prefix: String, limit_bytes: Option<u64> },
     Cluster { permille: Option<u64> },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Prefix { .. } | Self::Cluster { .. } => feature_level::RELEASE_0_2,
-        }
-    }
 }
 
 /// Every quota with its use, the cluster's first.

@@ -210,15 +210,6 @@ pub(crate) enum Liveness {
     Expiring,
 }
 
-impl Liveness {
-    pub(crate) fn required_level(self) -> u32 {
-        match self {
-            Self::Unmonitored => tidewater_proto::feature_level::BASE,
-            Self::Monitored | Self::Expiring => tidewater_proto::feature_level::SEGMENT_PLANNING,
-        }
-    }
-}
-
 /// A client session's attachment to a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachmentRow {

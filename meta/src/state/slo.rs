@@ -4,7 +4,7 @@
 use std::{fmt, ops::RangeInclusive};
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, ids::VolumeId};
+use tidewater_proto::ids::VolumeId;
 
 use super::{
     ClusterState,
@@ -71,16 +71,6 @@ pub(crate) enum Op {
     SetInterval {
         interval_ms: u64,
     },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Set { .. } | Self::Clear { .. } | Self::SetInterval { .. } => {
-                feature_level::DATA_SERVICES
-            }
-        }
-    }
 }
 
 impl fmt::Display for Slo {

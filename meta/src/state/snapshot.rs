@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level,
     ids::{Revision, SegmentId, SessionId, VolumeId},
     reason::Reason,
     rpc,
@@ -213,40 +212,6 @@ pub(crate) enum Op {
     Reconcile(Vec<TableReport>),
 }
 
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Begin(args) | Self::Prepare(args) if args.policy.is_some() => {
-                feature_level::RELEASE_0_4
-            }
-            Self::Begin(args) | Self::Prepare(args) if !args.followers.is_empty() => {
-                feature_level::RELEASE_0_2
-            }
-            Self::Begin(args) if args.temporary || !args.owner.is_empty() => {
-                feature_level::SEGMENT_PLANNING
-            }
-            Self::Attach { attach, .. } => {
-                attach.required_level().max(feature_level::DATA_SERVICES)
-            }
-            Self::SizedClone { .. } => feature_level::RELEASE_0_2,
-            Self::Begin(_)
-            | Self::Finish { .. }
-            | Self::Abort { .. }
-            | Self::Delete { .. }
-            | Self::Clone { .. }
-            | Self::FinishRollback { .. }
-            | Self::FinishFlatten { .. }
-            | Self::SetSchedule { .. }
-            | Self::Reconcile(_) => feature_level::DATA_SERVICES,
-            Self::Prepare(_)
-            | Self::Hold { .. }
-            | Self::Restart { .. }
-            | Self::Release { .. }
-            | Self::DeleteOwn { .. } => feature_level::SEGMENT_PLANNING,
-        }
-    }
-}
-
 /// Starts a cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Begin {
@@ -370,7 +335,7 @@ impl ClusterState {
 
     /// Whether the volume is a retired template that may be in the trash together with its retired parent and clones.
     pub(crate) fn is_chained_template(&self, id: VolumeId) -> bool {
-        self.feature_level() >= tidewater_proto::feature_level::RELEASE_0_4
+        super::apply::old_logs::chains_templates(self)
             && former_name(self.volume_name(id), id).is_some()
     }
 

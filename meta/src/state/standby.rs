@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level,
     ids::{SessionId, VolumeId},
     rpc,
     template::former_name,
@@ -15,7 +14,6 @@ use super::{
     ClusterState,
     command::CreateVolume,
     job::JobSize,
-    keys,
     snapshot::{SnapshotKey, SnapshotRow},
     table::tables,
 };
@@ -113,21 +111,6 @@ pub(crate) enum Op {
     BeginUpdate { session: SessionId, plan: JobSize },
     Commit { commits: Vec<Commit>, snapshot: u64 },
     Promote { volumes: Vec<String>, force: bool },
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Commit { commits, .. } => {
-                let levels = commits.iter().map(|one| keys::required_level(one.keys.as_ref()));
-                levels.fold(feature_level::RELEASE_0_2, u32::max)
-            }
-            Self::Prepare { volume, .. } => volume.required_level().max(feature_level::RELEASE_0_2),
-            Self::Expect { .. } | Self::BeginUpdate { .. } | Self::Promote { .. } => {
-                feature_level::RELEASE_0_2
-            }
-        }
-    }
 }
 
 impl SnapshotRow {

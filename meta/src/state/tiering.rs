@@ -4,10 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{
-    feature_level,
-    ids::{ServerId, VolumeId},
-};
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
     ClusterState,
@@ -56,19 +53,6 @@ pub(crate) enum Op {
     Drain { server: ServerId, device: String, draining: bool, actor: String },
     /// Records the programs that have attached these volumes.
     SetOwners(Vec<(VolumeId, String)>),
-}
-
-impl Op {
-    pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::SetPolicy { policy: Some(TieringPolicy { no_prediction: true, .. }), .. } => {
-                feature_level::RELEASE_0_2
-            }
-            Self::SetPolicy { .. } | Self::Drain { .. } | Self::SetOwners(_) => {
-                feature_level::DATA_SERVICES
-            }
-        }
-    }
 }
 
 impl ClusterState {

@@ -135,9 +135,8 @@ impl Telemetry {
         state.segments_of(volume, 0).map(|record| collector.sizes.get(&record.segment)).sum()
     }
 
-    /// Whether telemetry is collected: it must be enabled, and needs feature level 1.
-    pub(crate) fn is_on(&self, state: &ClusterState) -> bool {
-        self.enabled && state.check_upgraded().is_ok()
+    pub(crate) fn is_on(&self) -> bool {
+        self.enabled
     }
 
     /// Round-trip times without queues, from the clients on `host`.
@@ -172,13 +171,13 @@ impl Telemetry {
         lock(&self.collector).claim_round_trip(self.now(), host, server)
     }
 
-    /// Returns the reporting order for `server`. Returns `None` if telemetry is disabled, as it is at feature level 0.
+    /// Returns the reporting order for `server`. Returns `None` if telemetry is disabled.
     pub(crate) fn order(
         &self,
         state: &ClusterState,
         server: ServerId,
     ) -> Option<rpc::TelemetryOrder> {
-        self.is_on(state).then_some(())?;
+        self.enabled.then_some(())?;
         let watched = probation::watched_volumes(state, server);
         let period_ms = if lock(&self.collector).hurried.contains(&server) {
             1
@@ -326,7 +325,7 @@ async fn judge_probations(consensus: &Consensus, telemetry: &Telemetry) {
             let state = &consensus.view().state;
             lock(&telemetry.probation).verdicts(state)
         };
-        for (id, cause) in verdicts.into_iter().filter(|_| consensus.check_leads().is_ok()) {
+        for (id, cause) in verdicts.into_iter().filter(|_| consensus.led_term().is_some()) {
             let roll_back = migration::Op::RollBack { id, actor: ACTOR.to_owned(), cause };
             if let Err(error) = consensus.propose(Command::Migration(roll_back)).await {
                 tracing::debug!(%error, id, "probation rollback was not committed");

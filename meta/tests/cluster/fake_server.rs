@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::rpc;
+use tidewater_proto::{feature_level::SUPPORTED, rpc};
 use tokio::task::JoinHandle;
 
 use crate::{TIB, nodes::Client};
@@ -26,9 +26,13 @@ pub(crate) fn registration(id: u64, run: u64) -> rpc::RegisterServerRequest {
             ..Default::default()
         }],
         store: format!("store-{id}"),
-        supported_level: tidewater_proto::feature_level::SUPPORTED,
+        supported_level: SUPPORTED,
         ..Default::default()
     }
+}
+
+pub(crate) fn heartbeat(server: u64, run: u64) -> rpc::HeartbeatRequest {
+    rpc::HeartbeatRequest { server, run, supported_level: SUPPORTED, ..Default::default() }
 }
 
 /// A chunkserver without storage. It sends heartbeats, watches its segments and activates its primaries.
@@ -53,7 +57,7 @@ impl FakeServer {
     pub(crate) async fn start_loaded(mut client: Client, number: u64, run: u64, load: f64) -> Self {
         let reply = client.register_server(registration(number, run)).await.expect("register");
         let id = reply.into_inner().server;
-        let beat_once = rpc::HeartbeatRequest { server: id, run, load, ..Default::default() };
+        let beat_once = rpc::HeartbeatRequest { load, ..heartbeat(id, run) };
         client.heartbeat(beat_once.clone()).await.expect("leader");
         let beats = tokio::spawn(beat(client.clone(), beat_once));
         let promotes = Arc::new(AtomicBool::new(true));

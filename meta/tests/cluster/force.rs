@@ -5,7 +5,7 @@ use tonic::{Code, Status, transport::Channel};
 
 use crate::{
     MIB,
-    fake_server::FakeServer,
+    fake_server::{FakeServer, heartbeat},
     nodes::{Client, Cluster, create, until},
     segment_of,
 };
@@ -78,7 +78,7 @@ impl Scene {
             Some(rpc::LogReport { volume, index, replica, last, commit: last, epoch })
         };
         let logs = self.segments().await.iter().filter_map(report).collect();
-        let beat = rpc::HeartbeatRequest { server, run: 100 + server, logs, ..Default::default() };
+        let beat = rpc::HeartbeatRequest { logs, ..heartbeat(server, 100 + server) };
         // The caller repeats a heartbeat that fails.
         drop(self.client.clone().heartbeat(beat).await);
     }

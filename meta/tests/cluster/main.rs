@@ -12,13 +12,13 @@ use std::{
 use tidewater_meta::{MetaConfig, MetaError, MetaNode, RestoreError, StoreError, restore};
 use tidewater_proto::{
     meta_client::{MetaClient, MetaCode},
-    rpc,
+    rpc::{self, force_client::ForceClient},
 };
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::{
-    fake_server::{FakeServer, registration},
+    fake_server::{FakeServer, heartbeat, registration},
     nodes::{CALL, Client, Cluster, calm, config, create, is_open, make, until},
 };
 
@@ -36,6 +36,7 @@ fn exclusive(volume: &str, request: &str) -> rpc::AttachRequest {
         instance: "1".to_owned(),
         host: "h".to_owned(),
         request: request.to_owned(),
+        reads_snapshots: true,
         ..Default::default()
     }
 }
@@ -229,18 +230,19 @@ async fn a_segment_continues_from_a_former_member_if_its_last_member_lost_its_re
     let lost = rpc::change_set_request::Change::Lost(placed.primary);
     client.change_set(change(alone.epoch, lost)).await.expect("lost");
 
-    let keep = |keep_server| rpc::ForceSegmentRequest {
-        volume: volume.id,
-        index: 0,
-        keep_server,
+    let address = format!("http://{}", cluster.listen[0]);
+    let mut force = ForceClient::connect(address).await.expect("connect");
+    let keep = |keep_server| rpc::ForceSegmentsRequest {
+        segments: vec![rpc::ForceOrder { volume: volume.id, index: 0, keep_server }],
         ..Default::default()
     };
-    let refused = client.force_segment(keep(last.id)).await.expect_err("nothing is there");
+    let refused = force.force_segments(keep(last.id)).await.expect_err("nothing is there");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    let what_is_left = rpc::ForceSegmentRequest { damaged: true, ..keep(last.id) };
-    let refused = client.force_segment(what_is_left).await.expect_err("nothing is left");
+    let what_is_left = rpc::ForceSegmentsRequest { damaged: true, ..keep(last.id) };
+    let refused = force.force_segments(what_is_left).await.expect_err("nothing is left");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    let forced = client.force_segment(keep(away.id)).await.expect("the only one").into_inner();
+    let mut reply = force.force_segments(keep(away.id)).await.expect("the only one").into_inner();
+    let forced = reply.segments.remove(0).segment.expect("the record");
     let members: Vec<_> = forced.members.iter().map(|m| m.server).collect();
     assert_eq!(members, [away.id], "{forced:?}");
 }
@@ -642,8 +644,9 @@ async fn a_cluster_restored_from_a_backup_advances_past_all_reported_epochs_and_
     assert_eq!(early.code(), Code::Unavailable, "a listing could be incomplete");
     for server in 1..=3 {
         let run = 100 + server;
-        let beat = rpc::HeartbeatRequest { server, run, ..Default::default() };
-        assert!(client.heartbeat(beat).await.expect("beat").into_inner().register);
+        assert!(
+            client.heartbeat(heartbeat(server, run)).await.expect("beat").into_inner().register
+        );
         let again = rpc::RegisterServerRequest {
             server,
             cluster: uuid.clone(),
@@ -652,6 +655,9 @@ async fn a_cluster_restored_from_a_backup_advances_past_all_reported_epochs_and_
         for supported_level in [3, 4] {
             let older = rpc::RegisterServerRequest { supported_level, ..again.clone() };
             let refused = client.register_server(older).await.expect_err("below level 5");
+            assert!(refused.message().contains("upgrade it"), "{refused}");
+            let older = rpc::HeartbeatRequest { supported_level, ..heartbeat(server, run) };
+            let refused = client.heartbeat(older).await.expect_err("below level 5");
             assert!(refused.message().contains("upgrade it"), "{refused}");
         }
         let reply = client.register_server(again).await.expect("register").into_inner();

@@ -226,8 +226,7 @@ impl World {
             }
         }
         if !self.net.is_cut(Site::Meta, Site::Server(server)) {
-            let level = self.meta.core.feature_level();
-            self.queue.put(MS, Event::HeartbeatReply { server, life, level, orders });
+            self.queue.put(MS, Event::HeartbeatReply { server, life, orders });
         }
     }
 }

@@ -78,7 +78,6 @@ impl Cluster {
         }
         for server in cluster.servers.values_mut() {
             server.shard.command(ShardCommand::Servers(cluster.meta.addresses()));
-            server.shard.command(ShardCommand::FeatureLevel(1));
         }
         cluster
     }
@@ -100,13 +99,6 @@ impl Cluster {
         let process = ServerProcess::new(id, RUN, SEGMENT_BYTES);
         let shard = process.start_shard(0, opened, self.clock.clone());
         self.servers.insert(id, Server { shard, process, rate, egress: 0, ingress: 0 });
-    }
-
-    /// Lets the servers use the cluster's feature level instead of level 1.
-    pub(super) fn announce_feature_level(&mut self) {
-        for server in self.servers.values_mut() {
-            server.shard.command(ShardCommand::FeatureLevel(self.meta.feature_level()));
-        }
     }
 
     pub(super) fn now(&self) -> Micros {

@@ -139,7 +139,6 @@ pub fn block_volumes(seed: u64) -> Result<String, Failure> {
     // Equal servers get different combinations of replicas.
     let cluster = Cluster::new(&[20 * FAST_ETHERNET; 4], || (1, 1 << 30));
     let mut scene = Scene::around(cluster, Random::new(seed));
-    scene.cluster.announce_feature_level();
     scene
         .run_stuck()
         .map_err(|what| Failure { at: Duration::from_micros(scene.cluster.now()), what })

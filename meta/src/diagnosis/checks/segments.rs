@@ -78,18 +78,10 @@ impl SegmentCheck {
 }
 
 /// Checks a segment of the volume called `name`, which is `None` if the volume is in the trash.
-pub fn check_segment(
-    findings: &mut Findings,
-    record: &SegmentRecord,
-    name: Option<&str>,
-    down: &BTreeSet<ServerId>,
-) {
-    check_changed_segment(findings, record, name, down, false);
-}
-
+///
 /// If the record `is_recent`, a live primary's first attempt to activate is not reported, because every placement,
 /// handover and promotion leaves the segment inactive for a moment.
-pub(super) fn check_changed_segment(
+pub(crate) fn check_changed_segment(
     findings: &mut Findings,
     record: &SegmentRecord,
     name: Option<&str>,
@@ -176,7 +168,12 @@ pub(super) fn check_changed_segment(
 }
 
 /// Reports a restore, which blocks `volumes`. Segments cannot be checked until it ends.
-pub fn check_restore(findings: &mut Findings, reported: usize, servers: u32, volumes: &[VolumeId]) {
+pub(crate) fn check_restore(
+    findings: &mut Findings,
+    reported: usize,
+    servers: u32,
+    volumes: &[VolumeId],
+) {
     let message = format!(
         "{reported} of {} have reported their replicas; I/O is blocked",
         counted(servers, "chunkserver")

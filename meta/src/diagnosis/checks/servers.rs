@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Checks a chunkserver. `volumes` are affected if it is full.
-pub fn check_server(findings: &mut Findings, server: &rpc::Server, volumes: &[VolumeId]) {
+pub(crate) fn check_server(findings: &mut Findings, server: &rpc::Server, volumes: &[VolumeId]) {
     let id = ServerId(server.address.as_ref().map_or(0, |address| address.server));
     let mut add = |finding, volumes: &[VolumeId], message: &str| {
         findings.add(finding, volumes, || (id.to_string(), message.to_owned()));
@@ -45,13 +45,6 @@ pub(crate) fn volumes_on(state: &ClusterState, server: ServerId) -> Vec<VolumeId
         segments.next().map(|segment| segment.volume)
     };
     std::iter::successors(from(VolumeId(0)), |last| from(VolumeId(last.0 + 1))).collect()
-}
-
-pub(crate) fn outdated(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
-    let level = state.feature_level();
-    let message =
-        format!("the server does not support feature level {level}; upgrade or remove it");
-    observed.detector.below_level(level).map(|id| (id.to_string(), message.clone())).collect()
 }
 
 /// A device that is both sick and paused is listed once.

@@ -15,9 +15,8 @@ use super::{
 };
 use crate::{
     diagnosis::{
-        Finding, Findings, Observations, Problem, Source,
-        observations::MetaPathFaults,
-        warnings::{self, Raised},
+        Finding, Findings, Observations, Problem, Source, observations::MetaPathFaults,
+        warnings::Raised,
     },
     health::{
         detector::{Detector, Heartbeat},
@@ -282,12 +281,11 @@ fn process_reports_raise_their_findings_in_a_stable_order() {
 }
 
 #[test]
-fn down_meta_node_is_raised_but_omitted_from_the_warnings_service() {
+fn down_meta_node_is_raised() {
     let mut observed = observations(&rpc::ProcessHealth::default());
     observed.peers.insert(MetaId(3), Err("no response".into()));
     let raised = run_checks(&observed);
     assert_eq!(raised.keys().collect::<Vec<_>>(), [&Finding::MetaNodeDown]);
-    assert_eq!(warnings::listed(&raised), []);
 }
 
 /// The findings if m2, m3 and so on have these differences from the leader's hash, at log indices 12, 13 and so on.

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tidewater_proto::{
     ids::{MetaId, ServerId, VolumeId},
-    rpc::{self, Severity},
+    rpc::Severity,
     tls,
 };
 use tokio::time::sleep;
@@ -19,7 +19,7 @@ use crate::{
     diagnosis::{
         Finding, Findings, Observations, Source, Warnings,
         checks::{self, segments::SegmentCheck},
-        warnings::{Raised, listed},
+        warnings::Raised,
     },
     health::detector::Liveness,
     reports::{Clients, Fleet},
@@ -46,7 +46,7 @@ pub(crate) async fn run(
     let probe = async {
         loop {
             sleep(TICK).await;
-            if consensus.led_term().is_some() {
+            if consensus.check_leads().is_ok() {
                 peers::probe(consensus, probed, peers::Wait::ForAll).await;
             } else {
                 probed.clear();
@@ -103,11 +103,6 @@ pub(crate) struct Reviewer {
 }
 
 impl Reviewer {
-    /// The first findings of each code that this node has raised.
-    pub(crate) fn current_warnings(&self) -> Vec<rpc::Warning> {
-        listed(&self.raised())
-    }
-
     /// Copies the input of the checks. Each statement releases its lock before the next takes one.
     fn observe(&self) -> Observations {
         let now = self.consensus.now();

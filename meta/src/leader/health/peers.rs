@@ -1,21 +1,16 @@
 //! Probes the other meta nodes for the leader's health findings.
 
-use std::{collections::BTreeMap, error::Error, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use futures::{TryFutureExt as _, future::join_all};
-use tidewater_proto::{
-    ids::MetaId,
-    meta_client::endpoint,
-    rpc::{self, meta_client::MetaClient},
-    tls,
-};
+use tidewater_proto::{ids::MetaId, rpc};
 
 use super::meta_paths::MetaPaths;
 use crate::{
     consensus::Consensus,
     diagnosis::observations::ProbeResult,
     health::state_hashes::{HashComparison, HashComparisons, HashPoll},
-    raft::live::View,
+    raft::{live::View, peers::status},
     sync::lock,
 };
 
@@ -99,13 +94,4 @@ fn compare_hashes(view: &View, replies: &[(MetaId, Result<rpc::StatusReply, Stri
         .filter(|(_, status)| Some(&status.cluster) == cluster)
         .map(|(id, status)| (id, HashComparison::new(&view.hashes, status)))
         .collect()
-}
-
-/// Makes one attempt, so that a refused connection is reported at once.
-pub(crate) async fn status(
-    address: &str,
-) -> Result<rpc::StatusReply, Box<dyn Error + Send + Sync>> {
-    let channel = tls::grpc::channel(&endpoint(address)?, tls::current()?.as_ref());
-    let reply = MetaClient::new(channel).status(rpc::StatusRequest {}).await;
-    Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }

@@ -20,7 +20,7 @@ use crate::{
         rows::{AttachMode, Holder, Liveness},
         snapshot::{self, Begin},
     },
-    testing::{World, volume},
+    testing::volume,
 };
 
 const READS: f32 = 30.0;
@@ -163,8 +163,8 @@ fn a_measured_round_trip_counts_where_no_label_does() {
 }
 
 #[test]
-fn proximity_skips_multiple_readers_opted_out_volumes_and_levels_below_4() {
-    let cases: [fn(&mut Site); 4] = [
+fn proximity_skips_multiple_readers_and_opted_out_volumes() {
+    let cases: [fn(&mut Site); 3] = [
         |site| {
             site.detach();
             site.attach("host-2", AttachMode::ReadOnly);
@@ -175,14 +175,13 @@ fn proximity_skips_multiple_readers_opted_out_volumes_and_levels_below_4() {
                 Op::SetFollowing { volume: "v".to_owned(), follows: false, actor: String::new() };
             site.execute(Command::Predict(op));
         },
-        |site| site.model.log.state.header = World::at_level(3, 0).state.header,
         |site| site.set(Mode::Shadow),
     ];
     for (case, change) in cases.into_iter().enumerate() {
         let mut site = Site::with_reader_on("host-2", Mode::Auto);
         change(&mut site);
         site.locate(&[]);
-        assert_eq!(site.read_for(3), usize::from(case == 3), "case {case}");
+        assert_eq!(site.read_for(3), usize::from(case == 2), "case {case}");
         assert_eq!(site.primaries(), [2, 0, 0, 0], "case {case}");
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn commands(
         let applicable = changes.filter(|change| is_applicable(state, *segment, change));
         commands.extend(applicable.map(|change| change.of(*segment)));
     }
-    batch::pack(state, commands)
+    batch::pack(&commands)
 }
 
 /// Whether `usage` comes from the segment's current primary.

@@ -168,11 +168,6 @@ impl Pool {
             };
             return Err(Rejected::conflict(format!("destination {server} is {why}")));
         }
-        if let Some(server) =
-            detector.below_level(tidewater_proto::feature_level::DATA_SERVICES).next()
-        {
-            return Err(Rejected::conflict(format!("{server} runs an older release; upgrade it")));
-        }
         Ok(pool)
     }
 

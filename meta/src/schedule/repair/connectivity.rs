@@ -9,7 +9,6 @@
 use std::cmp::Reverse;
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_4,
     ids::ServerId,
     record::{Member, SegmentRecord, SetChange},
 };
@@ -196,8 +195,7 @@ impl Connectivity<'_> {
         };
         let can_fill = record.former.iter().chain(&record.learners).any(may_join)
             || self.spares.has_spare_for(record, member.server);
-        let may_recover = world.state.feature_level() >= RELEASE_0_4
-            && record.is_current(member.replica)
+        let may_recover = record.is_current(member.replica)
             && self.is_trusted(member)
             && !world.sick.contains(&member.server);
         if !can_fill {

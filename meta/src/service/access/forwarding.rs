@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     consensus::{Consensus, LEADER},
+    diagnosis::Warnings,
     leader::health::peers::Probed,
 };
 
@@ -44,6 +45,7 @@ type Served = BoxFuture<'static, Result<Response, Infallible>>;
 pub(crate) struct Forwarder {
     consensus: Arc<Consensus>,
     probed: Arc<Probed>,
+    warnings: Arc<Warnings>,
     credentials: Option<Credentials>,
     uplink: Uplink,
     announcer: Announcer,
@@ -60,16 +62,21 @@ impl Forwarder {
     pub(crate) fn new(
         consensus: Arc<Consensus>,
         probed: Arc<Probed>,
+        warnings: Arc<Warnings>,
         credentials: Option<Credentials>,
     ) -> Arc<Self> {
         let uplink = Uplink::new(Arc::clone(&consensus), credentials.clone());
         let announcer = Announcer::new(Arc::clone(&consensus));
-        Arc::new(Self { consensus, probed, credentials, uplink, announcer })
+        Arc::new(Self { consensus, probed, warnings, credentials, uplink, announcer })
     }
 
     pub(crate) fn wrap(self: &Arc<Self>, inner: Routes) -> Forwarding {
-        let local = Authorized { consensus: Arc::clone(&self.consensus), inner };
-        Forwarding { forwarder: Arc::clone(self), local }
+        Forwarding { forwarder: Arc::clone(self), local: self.authorized(inner) }
+    }
+
+    fn authorized<S>(&self, inner: S) -> Authorized<S> {
+        let consensus = Arc::clone(&self.consensus);
+        Authorized { consensus, warnings: Arc::clone(&self.warnings), inner }
     }
 
     /// Returns the sender, and the address that it cannot reach, if it asks for forwarding and may have it.
@@ -158,8 +165,7 @@ impl Forwarding {
                 let served = this.clone().serve_peer(request);
                 Box::pin(async move { Ok(served.await.unwrap_or_else(Status::into_http)) })
             });
-            let consensus = Arc::clone(&self.forwarder.consensus);
-            return Authorized { consensus, inner: handler }.call(request);
+            return self.forwarder.authorized(handler).call(request);
         }
         let Some((sender, unreachable)) = self.forwarder.asked_by(&request) else {
             return self.local.call(request);
@@ -211,7 +217,7 @@ impl Forwarding {
         let mut request = uplink::request(path, call.body.clone());
         request.extensions_mut().insert(sender);
         let Ok(mut reply) = local.oneshot(request).await;
-        if forwarder.consensus.led_term().is_some() {
+        if forwarder.consensus.check_leads().is_ok() {
             forwarder.answered(&call, &mut reply);
             return Ok(reply);
         }

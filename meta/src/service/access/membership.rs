@@ -58,7 +58,7 @@ impl Announcer {
         }
         let Ok(cluster) = HeaderValue::from_str(self.cluster()) else { return };
         headers.insert(CLUSTER, cluster);
-        if self.consensus.led_term().is_none() || self.consensus.is_withdrawn() {
+        if self.consensus.check_leads().is_err() || self.consensus.is_withdrawn() {
             return;
         }
         let members = self.consensus.members();

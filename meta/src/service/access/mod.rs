@@ -6,6 +6,7 @@ mod read_only;
 mod rules;
 mod scope;
 mod sender;
+mod upgrade;
 mod uplink;
 
 use std::{
@@ -26,9 +27,12 @@ use self::{
     scope::{Denial, Scope},
     sender::Sender,
 };
-use crate::consensus::{
-    Consensus, Failure,
-    caller::{CALLER, caller},
+use crate::{
+    consensus::{
+        Consensus, Failure,
+        caller::{CALLER, caller},
+    },
+    diagnosis::Warnings,
 };
 
 pub(crate) use self::{forwarding::Forwarder, sender::Accepted};
@@ -61,6 +65,7 @@ pub(super) fn owner() -> String {
 #[derive(Clone)]
 struct Authorized<S> {
     consensus: Arc<Consensus>,
+    warnings: Arc<Warnings>,
     inner: S,
 }
 
@@ -87,6 +92,13 @@ where
             let status = Status::from(Failure::NotLeader { leader });
             return Box::pin(async move { Ok(status.into_http()) });
         }
+        // A caller that is refused below must not learn the names of processes.
+        if membership::is_announced_to(&request)
+            && let Err(failure) =
+                upgrade::check_raised(&self.consensus, &self.warnings, request.uri().path())
+        {
+            return Box::pin(async move { Ok(Status::from(failure).into_http()) });
+        }
         let (identity, chain) = match request.extensions().get::<Sender>().cloned() {
             Some(Sender { caller: Caller::Trusted, .. }) => {
                 return Box::pin(self.inner.call(request));
@@ -103,7 +115,7 @@ where
         };
         // Take the service that was polled, and leave a clone.
         let clone = self.clone();
-        let Self { consensus, mut inner } = std::mem::replace(self, clone);
+        let Self { consensus, mut inner, .. } = std::mem::replace(self, clone);
         Box::pin(async move {
             match authorize(&consensus, &identity, request).await {
                 Ok(request) => {

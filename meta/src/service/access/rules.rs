@@ -68,7 +68,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
         ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
-        ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
+        ("Meta", "MovePrimary") => only(ADMIN),
         ("Force", "PlanForce" | "ForceSegments") => only(ADMIN),
         ("Meta", "RemoveProgram") => {
             or_program!(ADMIN, |s, r: RemoveProgramRequest| s.remove_program(&r))
@@ -289,8 +289,6 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Upgrades", "GetUpgradeStatus") => only(READ),
         ("Upgrades", "FinalizeUpgrade") => only(ADMIN),
-
-        ("Warnings", "ListWarnings") => only(READ),
 
         _ => return None,
     })

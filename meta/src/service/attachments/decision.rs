@@ -4,10 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::{
-    feature_level::{DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING},
-    ids::{SessionId, Token},
-};
+use tidewater_proto::ids::{SessionId, Token};
 
 use super::request::{Intent, Request};
 use crate::{
@@ -16,7 +13,7 @@ use crate::{
     state::{
         ClusterState,
         apply::attachments::conflict,
-        command::{Attach, Command, Terms},
+        command::{Attach, Command},
         outcome::Rejected,
         rows::{AttachmentRow, Liveness},
         snapshot::Op,
@@ -73,9 +70,8 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
     if let Some(volume) = keys::labelled(state, &request.attach.volume) {
         request.access.check(state, volume)?;
     }
-    let level = state.feature_level();
-    let mut attach = restrict_to_level(request.attach.clone(), level);
-    if level >= RELEASE_0_2 && request.replaces_predecessors() {
+    let mut attach = request.attach.clone();
+    if request.replaces_predecessors() {
         let predecessors = judge_predecessors(request, facts);
         // Probes come first, because they take no time and a wait takes seconds.
         if !predecessors.to_probe.is_empty() {
@@ -91,12 +87,12 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
     let fencing = match request.intent {
         Intent::Resume => Fencing::Optional,
         // Only gateways state a tenure. Other clients rely on an attach to report that a volume is unavailable.
-        Intent::Open { .. } if attach.terms.tenure.is_some() => {
+        Intent::Open if attach.terms.tenure.is_some() => {
             gateway_fencing(state, &attach, &request.claim.ended)
         }
-        Intent::Open { .. } | Intent::ReadSnapshot(_) | Intent::RollBack(_) => Fencing::Required,
+        Intent::Open | Intent::ReadSnapshot(_) | Intent::RollBack(_) => Fencing::Required,
     };
-    let command = Box::new(command(state, &request.intent, attach)?);
+    let command = Box::new(command(&request.intent, attach));
     Ok(Decision::Propose { command, liveness, fencing })
 }
 
@@ -129,38 +125,17 @@ fn gateway_fencing(state: &ClusterState, attach: &Attach, ended: &[String]) -> F
     }
 }
 
-/// Drops the parts of a request that the protocol ignores at this feature level.
-fn restrict_to_level(mut attach: Attach, level: u32) -> Attach {
-    if level < SEGMENT_PLANNING {
-        attach.liveness = Liveness::Unmonitored;
-    }
-    // A standby role stays, because it must be refused below its feature level, not ignored.
-    if level < RELEASE_0_2 && attach.terms.standby_role.is_none() {
-        attach.terms = Terms::default();
-    }
-    attach
-}
-
-fn command(state: &ClusterState, intent: &Intent, attach: Attach) -> Result<Command, Rejected> {
-    let snapshot_aware = |attach, snapshot: &str, roll_back_to: &str| {
-        Command::Snapshot(Op::Attach {
-            attach: Box::new(attach),
-            snapshot: snapshot.to_owned(),
-            roll_back_to: roll_back_to.to_owned(),
-        })
-    };
-    Ok(match intent {
-        Intent::Open { reads_snapshots: true } if state.feature_level() >= DATA_SERVICES => {
-            snapshot_aware(attach, "", "")
-        }
-        Intent::Open { .. } => Command::Attach(attach),
-        Intent::ReadSnapshot(snapshot) => snapshot_aware(attach, snapshot, ""),
-        Intent::RollBack(snapshot) => snapshot_aware(attach, "", snapshot),
+fn command(intent: &Intent, attach: Attach) -> Command {
+    let (snapshot, roll_back_to) = match intent {
+        Intent::Open => (String::new(), String::new()),
+        Intent::ReadSnapshot(snapshot) => (snapshot.clone(), String::new()),
+        Intent::RollBack(snapshot) => (String::new(), snapshot.clone()),
         Intent::Resume => {
-            state.check_level(SEGMENT_PLANNING)?;
-            Command::ResumeAttachment { request: attach.request, process: attach.terms.process }
+            let process = attach.terms.process;
+            return Command::ResumeAttachment { request: attach.request, process };
         }
-    })
+    };
+    Command::Snapshot(Op::Attach { attach: Box::new(attach), snapshot, roll_back_to })
 }
 
 /// The attachments that a client could replace.

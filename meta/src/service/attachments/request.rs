@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Parses the flat fields of an attach request. Nothing here depends on the cluster's state or feature level.
+//! Parses the flat fields of an attach request. Nothing here depends on the cluster's state.
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
@@ -10,7 +10,7 @@ use crate::{
     state::{
         ClusterState,
         command::{Attach, Terms},
-        outcome::Rejected,
+        outcome::{Rejected, UPGRADE_REMEDY},
         rows::{Holder, Liveness, Process},
     },
 };
@@ -20,7 +20,6 @@ const PROCESS_BYTES_MAX: usize = 255;
 pub(super) struct Request {
     pub(super) intent: Intent,
     pub(super) access: Access,
-    /// The requested attachment, including terms that the cluster's feature level may not support.
     pub(super) attach: Attach,
     pub(super) claim: Claim,
     /// How long the client has waited for a holder to count as silent. `None` if the leader must do the waiting.
@@ -31,8 +30,8 @@ pub(super) struct Request {
 /// differ only in their [`Terms`] or request id.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Intent {
-    /// Attaches the volume. Only a client that `reads_snapshots` may name a clone or `VOLUME@SNAPSHOT`.
-    Open { reads_snapshots: bool },
+    /// Attaches the volume, or the snapshot that a name of the form `VOLUME@SNAPSHOT` denotes.
+    Open,
     /// Attaches this snapshot, read-only.
     ReadSnapshot(String),
     /// Begins or resumes a rollback to this snapshot.
@@ -61,6 +60,11 @@ impl Access {
 
 impl Request {
     pub(super) fn parse(request: rpc::AttachRequest) -> Reply<Self> {
+        // Such a client would read zeroes in place of a clone's inherited data. No client sets the field in a resume.
+        if !request.reads_snapshots && !request.resume {
+            let message = format!("the client is older than release 0.4.0: {UPGRADE_REMEDY}");
+            return Err(Rejected::conflict(message).into());
+        }
         let mode = wire::mode(request.mode());
         let standby_role = wire::standby_role(request.standby_role());
         let process = request.process.map(parse_process).transpose()?;
@@ -71,7 +75,7 @@ impl Request {
         } else if !request.roll_back_to.is_empty() {
             Intent::RollBack(request.roll_back_to)
         } else {
-            Intent::Open { reads_snapshots: request.reads_snapshots }
+            Intent::Open
         };
         let access = if request.ciphertext {
             Access::Ciphertext

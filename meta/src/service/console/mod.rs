@@ -80,10 +80,7 @@ fn summarize(console: &Console) -> rpc::ClusterSummary {
         health_age_ms,
         volumes_warning: count(rpc::Severity::Warning),
         volumes_error: count(rpc::Severity::Error),
-        telemetry_interval_ms: console
-            .telemetry
-            .is_on(state)
-            .then(|| state.telemetry_interval_ms()),
+        telemetry_interval_ms: console.telemetry.is_on().then(|| state.telemetry_interval_ms()),
         load: frame.as_ref().map(|frame| load_row(frame.total)),
         servers: servers.collect(),
         servers_total: state.servers.len() as u32,

@@ -4,7 +4,6 @@
 use std::{collections::BTreeMap, fmt};
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_4,
     ids::{ReplicaId, ServerId},
     record::{Durability, Member, SegmentRecord},
     rpc::ForceAction,
@@ -19,8 +18,6 @@ use crate::{
 /// The leader's knowledge of the chunkservers.
 pub(super) struct Servers {
     pub(super) liveness: BTreeMap<ServerId, Liveness>,
-    /// The cluster's feature level.
-    pub(super) level: u32,
 }
 
 impl Servers {
@@ -77,7 +74,6 @@ pub(super) enum Loss {
     Unflushed,
     Damaged,
     ForcedEarlier,
-    Unrecorded,
     WritesSinceRecovery,
     WritesOfDiverged,
     AlreadyAlone,
@@ -105,9 +101,6 @@ impl fmt::Display for Loss {
             Self::Unflushed => "the kept replica may have lost writes that were not flushed",
             Self::Damaged => "the kept replica may be damaged",
             Self::ForcedEarlier => "the segment was already forced, and has not been active since",
-            Self::Unrecorded => {
-                "below feature level 5, the cluster does not record which members are current"
-            }
             Self::WritesSinceRecovery => {
                 "the kept replica has diverged, and lacks the writes since the set recovered"
             }
@@ -256,8 +249,6 @@ impl Case<'_> {
             Loss::WritesOfDiverged
         } else if record.durability == Durability::Flush && !is_known_to_run {
             Loss::Unflushed
-        } else if self.servers.level < RELEASE_0_4 {
-            Loss::Unrecorded
         } else if is_member {
             Loss::CurrentMember
         } else {

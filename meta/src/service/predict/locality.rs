@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidewater_proto::{feature_level::RELEASE_0_3, ids::VolumeId, rpc};
+use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::read_models;
 use crate::{
@@ -120,7 +120,6 @@ pub(super) async fn follow_now(
     };
     let probation_ms = {
         let state = &consensus.view().state;
-        state.check_level(RELEASE_0_3)?;
         let is_same =
             |row: &&MigrationRow| request.request != 0 && row.spec.request == request.request;
         if let Some(earlier) = state.migrations.all().find(is_same) {

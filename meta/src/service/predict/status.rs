@@ -1,6 +1,6 @@
 //! Handlers that report what the planner knows, what it is waiting for and what it has achieved.
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, rpc, units::counted};
+use tidewater_proto::{rpc, units::counted};
 
 use super::read_models;
 use crate::{
@@ -55,7 +55,7 @@ pub(super) async fn get_predict_status(
         budget_bytes_per_day: settings.budget_bytes_per_day,
         budget_left_bytes: state.budget_left(consensus.wall_ms()),
         react_only: settings.react_only,
-        upgraded: state.feature_level() >= SEGMENT_PLANNING,
+        upgraded: true,
         pending_decisions: state.pending_decisions().count() as u32,
         copy_bytes_per_second: migration_speed(state).0 as u64,
         period_ms,
@@ -91,10 +91,6 @@ fn waiting_for(state: &ClusterState, status: &rpc::PredictStatus) -> Vec<String>
     let irregular = volumes - status.volumes_with_rhythm;
     let mode = state.predict_settings().mode;
     let conditions = [
-        (
-            !status.upgraded,
-            format!("feature level {SEGMENT_PLANNING}: run `tidewater cluster upgrade finalize`"),
-        ),
         (state.restoring().is_some(), "the end of the metadata restore".to_owned()),
         (
             matches!(mode, Mode::Off | Mode::Shadow),

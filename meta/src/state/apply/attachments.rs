@@ -15,12 +15,9 @@
 
 use std::cmp::Ordering;
 
-use tidewater_proto::{
-    feature_level::RELEASE_0_2,
-    ids::{SessionId, Token, VolumeId},
-};
+use tidewater_proto::ids::{SessionId, Token, VolumeId};
 
-use super::{Step, events::Note, handover, standby::guards, volumes};
+use super::{Step, events::Note, handover, old_logs, standby::guards, volumes};
 use crate::state::{
     ClusterState,
     command::{Attach, Terms},
@@ -266,9 +263,9 @@ pub(super) fn insert(
     session
 }
 
-/// Names a session in an event. Events are part of the state hash, so the old form stays below feature level 3.
+/// Names a session in an event.
 fn label(state: &ClusterState, session: SessionId) -> String {
-    if state.check_level(RELEASE_0_2).is_ok() {
+    if old_logs::spells_out_sessions(state) {
         format!("session {}", session.0)
     } else {
         session.to_string()

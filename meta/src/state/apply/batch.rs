@@ -3,7 +3,6 @@
 
 use super::{Step, apply};
 use crate::state::{
-    ClusterState,
     command::{Command, Proposal},
     erasure,
     outcome::{Applied, Outcome, Rejected},
@@ -22,11 +21,8 @@ fn is_batchable(command: &Command) -> bool {
     )
 }
 
-/// Merges adjacent repair commands into batches, if the feature level allows. Keeps their order.
-pub(crate) fn pack(state: &ClusterState, commands: Vec<Command>) -> Vec<Command> {
-    if state.check_upgraded().is_err() {
-        return commands;
-    }
+/// Merges adjacent repair commands into batches, and keeps their order.
+pub(crate) fn pack(commands: &[Command]) -> Vec<Command> {
     let runs = commands.chunk_by(|a, b| is_batchable(a) && is_batchable(b));
     let entry = |run: &[Command]| match run {
         [single] => single.clone(),
@@ -88,7 +84,7 @@ mod tests {
 
     /// Removes a member of every segment. Returns the number of log entries and the subjects of the events.
     fn fail_over(world: &mut World) -> (usize, Vec<String>) {
-        let entries = pack(&world.state, (0..SEGMENTS).map(remove).collect());
+        let entries = pack(&(0..SEGMENTS).map(remove).collect::<Vec<_>>());
         for entry in &entries {
             assert_eq!(world.run(entry.clone()), Ok(Applied::Done));
         }
@@ -117,8 +113,11 @@ mod tests {
         let mut world = placed();
         world.state.header.level.remove(&Single);
         world.run(Command::Batch(vec![remove(0)])).expect_err("not upgraded");
-        let (entries, subjects) = fail_over(&mut world);
-        assert_eq!([entries, subjects.len()], [SEGMENTS as usize; 2]);
+        for index in 0..SEGMENTS {
+            assert_eq!(world.run(remove(index)), Ok(Applied::Done));
+        }
+        let events = world.state.events.values().filter(|e| e.kind == EventKind::MemberRemoved);
+        assert_eq!(events.count(), SEGMENTS as usize);
     }
 
     #[test]
@@ -136,7 +135,7 @@ mod tests {
         let other = Command::CreateVolume(volume("v", 1));
         let mixed = vec![remove(0), remove(1), other.clone(), remove(2)];
         let expected = [Command::Batch(mixed[..2].to_vec()), other, remove(2)];
-        assert_eq!(pack(&world.state, mixed.clone()), expected);
+        assert_eq!(pack(&mixed), expected);
         world.run(Command::Batch(mixed)).expect_err("not batchable");
         assert_eq!(world.record(0).epoch, Epoch(1));
     }

@@ -2,12 +2,14 @@
 //! Cluster initialisation and feature levels.
 
 use tidewater_proto::{
-    feature_level::SEGMENT_PLANNING,
+    feature_level::{OLDEST, SEGMENT_PLANNING},
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
+    ids::Revision,
 };
 
 use super::{Step, events::Note, pins, predict};
 use crate::state::{
+    ClusterState,
     command::InitCluster,
     outcome::{Applied, Outcome, Rejected},
     rows::{ClusterRow, EventKind, LevelRow},
@@ -33,7 +35,7 @@ pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// Raises the feature level. The proposer has checked that every server supports it.
+/// Raises the feature level. The proposer has checked that every live server supports it.
 pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     let before = step.state.feature_level();
     if level <= before {
@@ -53,6 +55,12 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     Applied::Done
 }
 
+/// Raises the state of a backup to the oldest level that this build serves. A restoring cluster rejects the command
+/// that would do so. Only a restore may bypass the log, because its node is the only one that has this state.
+pub(crate) fn raise_offline(state: &mut ClusterState, revision: Revision, now_ms: u64) {
+    raise_level(&mut Step { state, revision, now_ms }, OLDEST);
+}
+
 fn store_level(step: &mut Step<'_>, row: LevelRow) {
     step.state.header.level.insert(Single, row);
     if row.level >= SEGMENT_PLANNING {
@@ -62,15 +70,11 @@ fn store_level(step: &mut Step<'_>, row: LevelRow) {
 
 #[cfg(test)]
 mod tests {
-    use tidewater_proto::{
-        feature_level::{BASE, DATA_SERVICES, SUPPORTED},
-        ids::Revision,
-    };
+    use tidewater_proto::feature_level::{BASE, DATA_SERVICES, SUPPORTED};
 
     use super::*;
     use crate::{
         state::{
-            ClusterState,
             command::Command,
             predict::{Mode, Status},
         },
@@ -93,6 +97,16 @@ mod tests {
             }
             assert_eq!(raise(&mut world, DATA_SERVICES), Ok(Applied::Unchanged));
             assert_eq!(world.state.feature_level(), SEGMENT_PLANNING);
+        }
+    }
+
+    #[test]
+    fn a_backup_is_raised_to_the_oldest_level_and_no_further() {
+        for level in BASE..=SUPPORTED {
+            let mut world = World::at_level(level, 1);
+            assert_eq!(world.state.awaits_raise(), level < OLDEST);
+            raise_offline(&mut world.state, Revision(world.revision), 0);
+            assert_eq!(world.state.feature_level(), level.max(OLDEST));
         }
     }
 

@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The audit trail: who changed what and why.
 
-use super::{Step, apply};
+use super::{Step, apply, old_logs};
 use crate::state::{
     command::{Command, Proposal},
     outcome::{Applied, Outcome},
@@ -43,10 +43,10 @@ impl Step<'_> {
         self.append_event(kind, note, 0);
     }
 
-    /// Records a change to one segment. From feature level 1, a summary event counts the rest of a burst, so
+    /// Records a change to one segment. A summary event counts the rest of a burst, so
     /// that one server failure cannot displace the whole trail. Forced recoveries are never summarised.
     pub(super) fn segment_event(&mut self, kind: EventKind, note: Note<'_>) {
-        if kind == EventKind::SetForced || self.state.check_upgraded().is_err() {
+        if kind == EventKind::SetForced || !old_logs::summarises_events(self.state) {
             return self.event(kind, note);
         }
         let recent = self.state.events.iter().rev().take(BURST_LOOKBACK);

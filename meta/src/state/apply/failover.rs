@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::ids::VolumeId;
 
-use super::{Step, attachments, events::Note, programs, standby::guards, volumes};
+use super::{Step, attachments, events::Note, old_logs, programs, standby::guards, volumes};
 use crate::state::{
     ClusterState,
     command::Attach,
@@ -308,7 +308,7 @@ pub(super) fn check_attach(
     args: &Attach,
 ) -> Result<(), Rejected> {
     let owner = state.failover.owner(volume);
-    if args.request.starts_with(REQUEST_PREFIX) && state.check_upgraded().is_ok() {
+    if args.request.starts_with(REQUEST_PREFIX) && old_logs::reserves_failover_requests(state) {
         return Err(Rejected::RequestEnded);
     }
     match owner.filter(|(_, row)| row.enabled || row.holder.is_some()) {

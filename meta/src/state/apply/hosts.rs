@@ -3,12 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{
-    feature_level::RELEASE_0_4,
-    ids::{MetaId, ServerId},
-};
+use tidewater_proto::ids::{MetaId, ServerId};
 
-use super::{Step, erasure::check_no_fragments, events::Note, servers};
+use super::{Step, erasure::check_no_fragments, events::Note, old_logs, servers};
 use crate::state::{
     ClusterState,
     command::UpdateServer,
@@ -33,7 +30,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 
 /// Keeps the host of a chunkserver or meta node that is leaving the cluster.
 pub(super) fn remember(step: &mut Step<'_>, id: String, host: String) {
-    if host.is_empty() || step.state.check_level(RELEASE_0_4).is_err() {
+    if host.is_empty() || !old_logs::records_former_hosts(step.state) {
         return;
     }
     let former = &mut step.state.hosts.former;

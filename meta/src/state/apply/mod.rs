@@ -20,6 +20,7 @@ mod keys;
 mod layout;
 mod limits;
 pub(crate) mod migration;
+pub(super) mod old_logs;
 mod pins;
 pub(crate) mod predict;
 mod programs;
@@ -52,7 +53,7 @@ use tidewater_proto::{
     record::SegmentRecord,
 };
 
-pub(crate) use self::sets::floor;
+pub(crate) use self::{cluster::raise_offline, sets::floor};
 use super::{
     ClusterState,
     command::{Command, Proposal},

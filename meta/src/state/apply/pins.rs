@@ -4,9 +4,9 @@
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
+use tidewater_proto::ids::VolumeId;
 
-use super::{Step, events::Note};
+use super::{Step, events::Note, old_logs};
 use crate::state::{
     ClusterState,
     migration::{Home, MigrationRow, Phase, Reason},
@@ -14,12 +14,12 @@ use crate::state::{
     rows::EventKind,
 };
 
-/// Pins the volume of a migration that can no longer roll back. Below level 2, the planner's moves pin too.
+/// Pins the volume of a migration that can no longer roll back.
 pub(super) fn pin_after(state: &mut ClusterState, row: &MigrationRow) {
     let pins = match row.spec.reason {
         Reason::Manual => true,
         Reason::Rebalance => false,
-        _ => state.feature_level() < SEGMENT_PLANNING,
+        _ => !old_logs::leaves_planner_moves_unpinned(state),
     };
     let homes = &mut state.migrations.homes;
     let volume = row.spec.volume;

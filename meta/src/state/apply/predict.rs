@@ -5,9 +5,9 @@ mod handover;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, reason::Reason};
+use tidewater_proto::{ids::VolumeId, reason::Reason};
 
-use super::{Step, events::Note, migration};
+use super::{Step, events::Note, migration, old_logs};
 use crate::state::{
     ClusterState,
     migration::{self as migrations, Reason::Proximity, Spec, Start},
@@ -78,7 +78,7 @@ fn update_totals(step: &mut Step<'_>, change: impl FnOnce(&mut Totals)) {
 
 /// Adds to the present day's record, and drops the records that are too old.
 fn tally(step: &mut Step<'_>, added: Day) {
-    if step.state.feature_level() < SEGMENT_PLANNING {
+    if !old_logs::tallies_days(step.state) {
         return;
     }
     let days = &mut step.state.predict.days;
@@ -177,7 +177,7 @@ fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str)
     let volume = row.recommendation.volume;
     let at_ms = step.now_ms;
     let now_ms = Some(step.now_ms);
-    let vetoed_ms = now_ms.filter(|_| step.state.feature_level() >= SEGMENT_PLANNING);
+    let vetoed_ms = now_ms.filter(|_| old_logs::records_vetoes(step.state));
     match (status, row.recommendation.is_handover()) {
         (Status::Shadow, false) => update_standing(step, volume, |s| s.shadowed_ms = now_ms),
         (Status::Shadow, true) => {
@@ -213,7 +213,7 @@ fn admit(step: &Step<'_>, volume: VolumeId, start: &Start) -> Result<u64, Reject
     let name = migration.volume_name;
     let bytes = migration.bytes;
     let is_pinned = step.state.migrations.homes.contains(&volume);
-    if is_pinned && step.state.feature_level() >= SEGMENT_PLANNING {
+    if is_pinned && old_logs::pins_bind_the_planner(step.state) {
         return Err(Rejected::conflict(format!("volume {name:?} is pinned")));
     }
     if let wait_ms @ 1.. = step.state.cooldown_left_ms(volume, step.now_ms) {

@@ -3,14 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level::RELEASE_0_4,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, ServerId, VolumeId},
     record::{Durability, Member, SegmentRecord},
     recovery::{Absent, Unproven},
     rpc,
 };
 
-use super::{Step, batch::BATCH_MAX, events::Note};
+use super::{Step, batch::BATCH_MAX, events::Note, old_logs};
 use crate::state::{
     ClusterState,
     outcome::{Applied, Rejected},
@@ -71,7 +70,7 @@ pub(crate) fn prune(record: &mut SegmentRecord) {
 /// Marks the replicas on a restarted server that may have lost acknowledged writes: those that acknowledge writes from
 /// memory, and all of them if the server's directory `is_unverified`.
 pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverified: bool) {
-    if step.state.check_level(RELEASE_0_4).is_err() {
+    if !old_logs::doubts_restarted_replicas(step.state) {
         return;
     }
     let records = step.state.index.on_server(server).filter_map(|id| step.state.segment(id));

@@ -7,8 +7,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Step, erasure, events::Note, failover, keys, migration, predict, quota, sets, snapshot,
-    standby::guards, templates,
+    Step, erasure, events::Note, failover, keys, migration, old_logs::records_sizes, predict,
+    quota, sets, snapshot, standby::guards, templates,
 };
 use crate::state::{
     ClusterState,
@@ -29,10 +29,6 @@ const SEGMENTS_MAX: usize = 65_536;
 const SIZES_MAX: usize = 32;
 /// Relative resizes whose retries a volume recognises.
 const GROWN_BY_MAX: usize = 128;
-
-fn records_sizes(state: &ClusterState) -> bool {
-    state.feature_level() >= tidewater_proto::feature_level::RELEASE_0_2
-}
 
 pub(super) fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)

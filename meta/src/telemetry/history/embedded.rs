@@ -148,8 +148,6 @@ pub(super) struct Embedded {
     retention_ms: u64,
     /// While this is false, nothing expires by its age.
     pub(super) trusts_clock: bool,
-    /// Must be false while a downgrade is possible, because earlier releases do not read the points of groups.
-    pub(super) groups_zeroes: bool,
 }
 
 impl Embedded {
@@ -187,16 +185,7 @@ impl Embedded {
         let retention_ms = u64::try_from(config.retention.as_millis()).unwrap_or(u64::MAX);
         let series_max = SERIES_MAX;
         let bytes_max = config.bytes_max;
-        Ok(Self {
-            db,
-            series,
-            series_max,
-            last_id,
-            bytes_max,
-            retention_ms,
-            trusts_clock: true,
-            groups_zeroes: true,
-        })
+        Ok(Self { db, series, series_max, last_id, bytes_max, retention_ms, trusts_clock: true })
     }
 
     /// Stores the samples of one frame. Returns the number that the series limit excluded. After an error, the
@@ -237,7 +226,7 @@ impl Embedded {
                         serde_json::to_vec(&row).expect("string keys"),
                     );
                 }
-                if self.groups_zeroes && *value == 0.0 {
+                if *value == 0.0 {
                     let (group, index) = group_of(known.id);
                     zeroes.entry(group).or_insert([false; GROUP_SERIES])[index] = true;
                 } else {
@@ -426,9 +415,8 @@ mod tests {
         let mut written = Vec::new();
         let mut time = 0;
         let open = || Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
-        for run in 0..4 {
+        for _ in 0..4 {
             let mut store = open();
-            store.groups_zeroes = run > 0;
             for _ in 0..200 {
                 time += random.random_range(1..30_000);
                 let value = f64::from(random.random_range(-1_000..1_000_i32).max(0));

@@ -3,7 +3,6 @@
 use std::{fs, ops::Range, path::PathBuf};
 
 use rocksdb::ErrorKind;
-use tidewater_proto::feature_level::RELEASE_0_3;
 
 use super::{Error, HistoryConfig, Query, Series, embedded::Embedded, samples::Sample};
 
@@ -29,12 +28,7 @@ impl Local {
     }
 
     /// Returns the number of samples that the series limit excluded.
-    pub(super) fn append(
-        &mut self,
-        time_ms: u64,
-        samples: &[Sample],
-        feature_level: u32,
-    ) -> Result<usize, Error> {
+    pub(super) fn append(&mut self, time_ms: u64, samples: &[Sample]) -> Result<usize, Error> {
         let space = self.dir.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
         if space.is_some_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN)
         {
@@ -45,7 +39,6 @@ impl Local {
         let trusts_clock = time_ms.saturating_sub(self.steady.start) >= STEADY_MS;
         self.with_store(|store| {
             store.trusts_clock = trusts_clock;
-            store.groups_zeroes = feature_level >= RELEASE_0_3;
             Ok(store.append(time_ms, samples)?)
         })
     }
@@ -103,7 +96,7 @@ mod tests {
         let mut local = Local::new(directory.path().join("history"), HistoryConfig::default());
         let mut keeps_first = |time_ms| {
             let sample = Sample { metric: "m".to_owned(), labels: Arc::default(), value: 1.0 };
-            local.append(time_ms, &[sample], RELEASE_0_3).unwrap();
+            local.append(time_ms, &[sample]).unwrap();
             let metric = "m".to_owned();
             let labels = Vec::new();
             let query = Query { metric, labels, from_ms: START, to_ms: START + 1, step_ms: 1 };

@@ -219,13 +219,12 @@ async fn sample(
         }
         let mut names = lock(&sampler).names(&consensus.view().state, &frame);
         names.estimates = estimates();
-        let level = consensus.view().state.feature_level();
         let sampler = Arc::clone(&sampler);
         let backlog = Arc::clone(backlog);
         let written = blocking(move || {
             let samples = lock(&sampler).samples(&frame, &names);
             match &*database {
-                Database::Local(local) => lock(local).append(frame.time_ms, &samples, level),
+                Database::Local(local) => lock(local).append(frame.time_ms, &samples),
                 Database::External(external) => {
                     let batches = external.encode(&names.cluster, frame.time_ms, &samples);
                     for batch in batches {

@@ -6,7 +6,6 @@ mod two_hosts;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_3,
     ids::{RunId, ServerId},
     record::{Durability, SegmentRecord, SetChange},
 };
@@ -212,7 +211,6 @@ fn a_set_waits_for_its_member_if_it_cannot_or_must_not_recover() {
     let flushed = CreateVolume { durability: Durability::Flush, ..volume("v", 3) };
     let cases = vec![
         ("no server to fill", Log::new(3), volume("v", 3), false),
-        ("an earlier feature level", Log::at_level(RELEASE_0_3, 4), volume("v", 3), false),
         ("a restart may have lost unflushed writes", Log::new(4), flushed, false),
         ("an accepted stale directory", Log::new(4), volume("v", 3), true),
     ];

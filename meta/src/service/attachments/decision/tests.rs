@@ -1,5 +1,4 @@
 use tidewater_proto::{
-    feature_level::{BASE, SUPPORTED},
     ids::ServerId,
     reason::Reason,
     record::{FORCED, SegmentRecord},
@@ -25,8 +24,8 @@ struct Leader {
 }
 
 impl Leader {
-    fn at_level(level: u32) -> Self {
-        let mut world = World::at_level(level, 1);
+    fn new() -> Self {
+        let mut world = World::new(1);
         world.run(Command::CreateVolume(volume("v", 1))).unwrap();
         Self { world, holders: Holders::default(), now: 0 }
     }
@@ -97,28 +96,15 @@ fn writer(key: &str) -> AttachRequest {
 }
 
 #[test]
-fn a_current_client_attaches_with_the_terms_of_each_feature_level() {
-    for level in BASE..=SUPPORTED {
-        let mut leader = Leader::at_level(level);
-        let session = leader.attach(&AttachRequest { take_over_own: true, ..writer("first") });
-        let row = leader.world.state.attachments.get(&session).unwrap();
-        assert_eq!(row.liveness == Liveness::Monitored, level >= SEGMENT_PLANNING, "{level}");
-        assert_eq!(row.process.is_some(), level >= RELEASE_0_2, "{level}");
-    }
-}
-
-#[test]
-fn resumption_and_standby_roles_are_refused_below_their_feature_levels() {
-    let mut leader = Leader::at_level(DATA_SERVICES);
-    let resume = AttachRequest { resume: true, ..AttachRequest::default() };
-    assert!(leader.decide(&resume).unwrap_err().to_string().contains("feature level 2"));
-    let standby = AttachRequest { standby_role: rpc::StandbyRole::Follow.into(), ..writer("a") };
-    assert!(leader.run(&standby).unwrap_err().to_string().contains("feature level 3"));
+fn a_client_that_cannot_read_clones_is_refused() {
+    let old_client = AttachRequest { reads_snapshots: false, ..writer("a") };
+    let refusal = Request::parse(old_client).err().expect("refused").to_string();
+    assert!(refusal.contains("upgrade it to this release"), "{refusal}");
 }
 
 #[test]
 fn the_intent_selects_the_command() {
-    let leader = Leader::at_level(SUPPORTED);
+    let leader = Leader::new();
     let snapshots = |request| match leader.command(&request) {
         Command::Snapshot(Op::Attach { snapshot, roll_back_to, .. }) => [snapshot, roll_back_to],
         other => panic!("{other:?}"),
@@ -126,15 +112,13 @@ fn the_intent_selects_the_command() {
     assert_eq!(snapshots(writer("a")), ["", ""]);
     assert_eq!(snapshots(AttachRequest { snapshot: "s".into(), ..writer("a") }), ["s", ""]);
     assert_eq!(snapshots(AttachRequest { roll_back_to: "s".into(), ..writer("a") }), ["", "s"]);
-    let old_client = AttachRequest { reads_snapshots: false, ..writer("a") };
-    assert!(matches!(leader.command(&old_client), Command::Attach(_)));
     let resume = AttachRequest { resume: true, ..AttachRequest::default() };
     assert!(matches!(leader.command(&resume), Command::ResumeAttachment { .. }));
 }
 
 #[test]
 fn a_wrong_key_is_refused_before_any_proposal() {
-    let leader = Leader::at_level(SUPPORTED);
+    let leader = Leader::new();
     let keyed = AttachRequest { master_id: "other".into(), take_over: true, ..writer("a") };
     assert_eq!(leader.decide(&keyed).unwrap_err().reason(), Reason::WrongKey);
     assert!(leader.decide(&AttachRequest { ciphertext: true, ..keyed }).is_ok());
@@ -142,7 +126,7 @@ fn a_wrong_key_is_refused_before_any_proposal() {
 
 #[test]
 fn an_earlier_run_is_replaced_only_after_a_probe_finds_it_dead() {
-    let mut leader = Leader::at_level(SUPPORTED);
+    let mut leader = Leader::new();
     let first = leader.attach(&writer("first"));
     let second = AttachRequest { take_over_own: true, ..writer("second") };
     let keys = vec!["first".to_owned()];
@@ -156,7 +140,7 @@ fn an_earlier_run_is_replaced_only_after_a_probe_finds_it_dead() {
 
 #[test]
 fn a_take_over_waits_until_the_holder_is_heard_or_counts_as_silent() {
-    let mut leader = Leader::at_level(SUPPORTED);
+    let mut leader = Leader::new();
     let first = leader.attach(&writer("first"));
     let second = AttachRequest { take_over_after_ms: Some(8_000), ..writer("second") };
     leader.advance(7);
@@ -185,7 +169,7 @@ fn a_gateway_waits_for_all_segments_only_if_an_earlier_writer_may_be_running() {
         ended_processes: vec![ended.into()],
         ..writer(key)
     };
-    let mut leader = Leader::at_level(SUPPORTED);
+    let mut leader = Leader::new();
     leader.attach(&gateway("first", 0, ""));
     let server = ServerId(1);
     let create = CreateSegment { segment: segment(0), servers: vec![server] };

@@ -6,14 +6,14 @@ use tidewater_proto::{
 
 use super::*;
 use crate::{
-    diagnosis::{Findings, checks::segments::check_segment},
+    diagnosis::{Findings, checks::segments::check_changed_segment},
     testing::{member, record},
 };
 
 /// Servers 1 to 4, of which `down` are dead.
 fn servers(down: &[u64]) -> Servers {
     let judge = |id| if down.contains(&id) { Liveness::Dead { since: 0 } } else { Liveness::Alive };
-    Servers { liveness: (1..=4).map(|id| (ServerId(id), judge(id))).collect(), level: RELEASE_0_4 }
+    Servers { liveness: (1..=4).map(|id| (ServerId(id), judge(id))).collect() }
 }
 
 fn case<'a>(record: &'a SegmentRecord, servers: &'a Servers) -> Case<'a> {
@@ -81,7 +81,7 @@ fn the_advice_after_forcing_onto_a_down_server_warns_of_starting_it() {
     assert!(format!("{refusal:?}").contains("deletes the other replicas"), "{refusal:?}");
 
     let mut findings = Findings::default();
-    check_segment(&mut findings, &forced, Some("v"), &[ServerId(1)].into());
+    check_changed_segment(&mut findings, &forced, Some("v"), &[ServerId(1)].into(), false);
     let message = &findings.groups()[0].findings[0].message;
     assert!(message.contains("starting s1 deletes the other replicas"), "{message}");
 }
@@ -119,8 +119,6 @@ fn no_other_replica_is_promised_to_have_every_write() {
     let record = at_floor();
     let down = servers(&[2]);
     assert_eq!(case(&record, &down).decide(ServerId(1), true).unwrap().loss, Loss::Damaged);
-    let older = Servers { level: RELEASE_0_4 - 1, ..down };
-    assert_eq!(case(&record, &older).decide(ServerId(1), false).unwrap().loss, Loss::Unrecorded);
 }
 
 #[test]

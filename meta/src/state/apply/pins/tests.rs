@@ -1,4 +1,7 @@
-use tidewater_proto::{feature_level::DATA_SERVICES, ids::ServerId};
+use tidewater_proto::{
+    feature_level::{DATA_SERVICES, SEGMENT_PLANNING},
+    ids::ServerId,
+};
 
 use super::*;
 use crate::{

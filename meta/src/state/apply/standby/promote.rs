@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Serialize, de::DeserializeOwned};
-use tidewater_proto::{feature_level::RELEASE_0_4, ids::VolumeId, template::retired_name};
+use tidewater_proto::{ids::VolumeId, template::retired_name};
 
 use super::{Step, attachments, guards, note, snapshot, volumes};
 use crate::state::{
     ClusterState,
-    apply::predict::update_standing,
+    apply::{old_logs, predict::update_standing},
     command::CreateVolume,
     outcome::{Applied, Outcome, Rejected},
     snapshot::{CloneRow, SnapshotKey},
@@ -112,8 +112,7 @@ fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<Volume
         drop(attachments::detach(step, session, true));
     }
     let new = volumes::insert(step, &args);
-    // Earlier releases drop the follow-program setting here, and all meta nodes must write the same rows.
-    if step.state.feature_level() >= RELEASE_0_4 && step.state.standing(old).stays {
+    if old_logs::promotion_keeps_following(step.state) && step.state.standing(old).stays {
         update_standing(step, new, |standing| standing.stays = true);
     }
     let ClusterState { snapshots, policies, erasure, migrations, failover, .. } = &mut *step.state;

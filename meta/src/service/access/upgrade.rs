@@ -1,0 +1,49 @@
+//! Refuses calls until the leader has raised an old cluster's feature level, so that no other handler sees such a level.
+
+use crate::{
+    consensus::{Consensus, Failure, Reply},
+    diagnosis::{Finding, Warnings},
+};
+
+/// Whether the method is needed to elect a leader, to raise the level, or to diagnose a blocked raise. Raft's methods
+/// bypass this check.
+fn precedes_raise(path: &str) -> bool {
+    let Some(method) = path.strip_prefix("/tidewater.v1.") else { return false };
+    matches!(
+        method,
+        "Forwarding/Forward"
+            | "Health/GetHealth"
+            | "Hosts/GetHostNames"
+            | "Maintenance/SetMetaAddresses"
+            | "Meta/AddMetaNode"
+            | "Meta/Heartbeat"
+            | "Meta/InitCluster"
+            | "Meta/ListServers"
+            | "Meta/RegisterServer"
+            | "Meta/RemoveMetaNode"
+            | "Meta/Status"
+            | "Meta/TransferLeader"
+            | "MetaProbes/ProbeMeta"
+            | "Revocations/SyncRevocations"
+            | "Upgrades/GetUpgradeStatus"
+    )
+}
+
+/// Fails with a retryable error if the method at `path` must wait for the raise.
+pub(super) fn check_raised(consensus: &Consensus, warnings: &Warnings, path: &str) -> Reply<()> {
+    if !consensus.live.awaits_raise() || precedes_raise(path) {
+        return Ok(());
+    }
+    // A follower may only be behind, and does not know what blocks the raise.
+    consensus.check_leads()?;
+    let blockers = warnings.all().remove(&Finding::UpgradeBlocked).unwrap_or_default();
+    let cause = match &blockers[..] {
+        [] => "the leader is checking the releases of the other processes".to_owned(),
+        [(_, message)] => message.clone(),
+        [(_, message), others @ ..] => {
+            let names: Vec<_> = others.iter().map(|(name, _)| name.as_str()).collect();
+            format!("{message}; see `tidewater health` about {}", names.join(", "))
+        }
+    };
+    Err(Failure::AwaitingRaise { cause })
+}
