@@ -20,8 +20,6 @@ pub struct RequestId(pub u64);
 pub(crate) enum Mark {
     /// The write may use the metadata reserve.
     UsesReserve = 61,
-    /// The client has announced `block_maps`.
-    BlockMaps = 60,
     /// The write copies up inherited blocks. It is answered with `Differs` unless all of them are still inherited.
     CopiesUp = 59,
     /// The reply to the read grants a lease on inherited blocks or on locations.
