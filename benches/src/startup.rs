@@ -48,8 +48,6 @@ pub fn measure(segments: u32, blocks: usize, parent: Option<PathBuf>) -> anyhow:
         parent,
         ..ClusterSpec::default()
     })?;
-    // Heartbeat replies carry the feature level, which enables the start-up index.
-    std::thread::sleep(Duration::from_secs(1));
     cluster.stop(SERVER)?;
     let directory = cluster.directory().join(SERVER.to_string());
     fill(&directory.join("catalog"), segments, blocks)?;

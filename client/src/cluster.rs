@@ -240,8 +240,6 @@ calls! {
     list_segments(ListSegmentsRequest) -> ListSegmentsReply;
     /// Moves a segment's primary role to another member.
     move_primary(MovePrimaryRequest) -> Segment;
-    /// Recovers a segment from one surviving replica. Writes held only by other replicas are lost.
-    force_segment(ForceSegmentRequest) -> Segment;
     /// Lists events from the audit log.
     list_events(ListEventsRequest) -> ListEventsReply;
 }

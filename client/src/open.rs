@@ -232,16 +232,8 @@ impl Open {
         Self { intent, ..self }
     }
 
-    /// The options with which `clone` opens its parent. Below feature level 2 that is a separate attachment, so
-    /// each clone has its own instance, and a take-over ends only that clone's earlier attachment. So do its readers,
-    /// which must not replace its writer.
-    pub(crate) fn for_parent(&self, clone: &str, clone_id: VolumeId, snapshot: &str) -> Self {
-        let user = match (self.snapshot.as_str(), self.mode) {
-            ("", Mode::Exclusive | Mode::Shared) => clone.to_owned(),
-            ("", Mode::ReadOnly) => format!("a reader of {clone}"),
-            (name, _) => format!("a reader of {clone}@{name}"),
-        };
-        let Conflicts { take_over, take_over_own, .. } = self.conflicts;
+    /// The options with which a clone opens its parent's `snapshot`, under the clone's own attachment.
+    pub(crate) fn for_parent(&self, clone_id: VolumeId, snapshot: &str) -> Self {
         Self {
             mode: Mode::ReadOnly,
             snapshot: snapshot.to_owned(),
@@ -251,16 +243,6 @@ impl Open {
             intent: match &self.intent {
                 intent @ Intent::Continue { .. } => intent.clone(),
                 _ => Intent::New,
-            },
-            // Taking over a clone must not fence the users of its parent.
-            conflicts: Conflicts {
-                take_over: false,
-                take_over_own: take_over_own || take_over,
-                ..self.conflicts
-            },
-            holder: Holder {
-                instance: format!("{} (for {user})", self.holder.instance),
-                ..self.holder.clone()
             },
             io: IoOptions {
                 // The clone's session has charged the request to the clone.
@@ -285,7 +267,7 @@ impl Open {
     /// Takes over only from an earlier run of the same program instance on this host. Use this to reopen a
     /// volume after a crash.
     ///
-    /// From feature level 3, a holder with the same names is replaced only if it is this process, or has exited. If
+    /// A holder with the same names is replaced only if it is this process, or has exited. If
     /// it ran before a reboot or in another network namespace, it must have sent no heartbeat for 12 seconds, which
     /// the open waits for.
     #[must_use]
@@ -295,7 +277,7 @@ impl Open {
     }
 
     /// Fences conflicting holders on any host once the meta leader has not heard them for `silence`, and for at least
-    /// 6 seconds. Time without a leader does not count. Ignored below feature level 3.
+    /// 6 seconds. Time without a leader does not count.
     ///
     /// If at most 20 seconds are missing, the open waits for them, and fails at the holder's next heartbeat.
     #[must_use]
@@ -325,8 +307,7 @@ impl Open {
         self
     }
 
-    /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read. Below feature
-    /// level 3, only a writer that is already attached is noticed.
+    /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read.
     #[must_use]
     pub fn excluding_writers(self) -> Self {
         Self { excludes_writers: true, ..self }
@@ -344,7 +325,7 @@ impl Open {
     ///
     /// The cluster ends the attachment after 12 seconds without a heartbeat, and fences it if it may write. This also
     /// happens to a process that is stopped or cut off from the meta nodes for that long; its operations then fail
-    /// with [`Fenced`](crate::Kind::Fenced). Expiry needs feature level 2.
+    /// with [`Fenced`](crate::Kind::Fenced).
     ///
     /// Dropping the last handle, or calling [`Cluster::release_expiring`](crate::Cluster::release_expiring), detaches
     /// at once, without flushing or waiting for operations. Use [`Volume::close`](crate::Volume::close) to keep writes.
@@ -368,7 +349,7 @@ impl Open {
     /// The first successful open attaches as usual. Each later open with the same file fences the previous process, and
     /// its first flush also covers the writes that were acknowledged to that process. Such an open fails with
     /// [`Conflict`](crate::MetaCode::Conflict) if the attachment has ended, so success proves that no other exclusive
-    /// holder has had the volume in between. It can be repeated after a timeout. It needs feature level 2.
+    /// holder has had the volume in between. It can be repeated after a timeout.
     #[must_use]
     pub fn resumable(self, state: Arc<File>) -> Self {
         Self { resume_file: Some(state), ..self }

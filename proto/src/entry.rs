@@ -29,7 +29,7 @@ pub enum Change<P> {
         discard: bool,
     },
     /// Frees the slots of chunks whose data is stored in an erasure-coded base, and records the references in the
-    /// [coded map](crate::coded::CodedMap). Requires feature level 1.
+    /// [coded map](crate::coded::CodedMap).
     Code {
         /// Entire chunks, none of them in the snapshot area.
         extent: Extent,
@@ -37,13 +37,12 @@ pub enum Change<P> {
         base: BaseId,
     },
     /// Replaces a clone's map of inherited blocks. Every later write or zeroing removes its blocks from that map.
-    /// Requires feature level 4.
     Inherit {
         /// The chunks that are inherited, each of them entirely.
         chunks: Box<ChunkSet>,
     },
     /// Gives a chunk of the snapshot area the contents that a live chunk has at this point of the log. Each replica
-    /// takes them from its own store. The target is allocated even if the source is a hole. Requires feature level 5.
+    /// takes them from its own store. The target is allocated even if the source is a hole.
     Copy {
         /// A chunk below the snapshot area, neither coded nor inherited.
         from: u32,

@@ -10,8 +10,7 @@ use tokio::{
 
 use crate::{
     ids::VolumeId,
-    meta_client::{CallTimeouts, MetaClient, MetaCode, RESPONSE_BYTES_MAX},
-    reason::Reason,
+    meta_client::{CallTimeouts, MetaClient, RESPONSE_BYTES_MAX},
     rpc::{self, security_client::SecurityClient},
     template::former_name,
     tls::{Identity, Role},
@@ -114,7 +113,6 @@ fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId, right
 struct Rounds {
     begun: u64,
     ended: u64,
-    is_withheld: bool,
 }
 
 /// A process's view of the names and parents of the volumes. Clones share it.
@@ -137,23 +135,15 @@ impl VolumeNames {
                     SecurityClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
                 client.get_volume_names(rpc::VolumeNamesRequest { hash }).await
             };
-            let mut is_refused = false;
             match meta.call_service(CALL, call).await {
                 Ok(reply) if reply.hash == hash => {}
                 Ok(reply) => {
                     hash = reply.hash;
                     self.known.send_replace(reply);
                 }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot refresh the volume names");
-                    is_refused =
-                        error.reason == Reason::Denied || error.code == MetaCode::Unsupported;
-                }
+                Err(error) => tracing::debug!(%error, "cannot refresh the volume names"),
             }
-            self.rounds.send_modify(|rounds| {
-                rounds.ended += 1;
-                rounds.is_withheld = hash == 0 && (rounds.is_withheld || is_refused);
-            });
+            self.rounds.send_modify(|rounds| rounds.ended += 1);
             sleep(REFRESH_MIN).await;
             timeout(REFRESH_MAX, self.wanted.notified()).await.unwrap_or_default();
         }
@@ -166,11 +156,6 @@ impl VolumeNames {
         self.wanted.notify_one();
         let ended = async { rounds.wait_for(|rounds| rounds.ended > begun).await.is_ok() };
         timeout(limit, ended).await.unwrap_or_default();
-    }
-
-    /// Whether the leader has never supplied the names and refuses to. Earlier releases supply them only to servers.
-    pub fn is_withheld(&self) -> bool {
-        self.rounds.borrow().is_withheld
     }
 
     /// Whether `identity` may use `volume` now.

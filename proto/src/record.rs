@@ -263,7 +263,7 @@ pub enum SetChange {
         damaged: bool,
     },
     /// Continue from one current member, which refuses requests until the set is back at its floor. The other members
-    /// become absent replicas. Requires feature level 5, and raises the epoch.
+    /// become absent replicas. Raises the epoch.
     Recover {
         /// The member that leads from now on.
         keep: ReplicaId,

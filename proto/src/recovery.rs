@@ -1,5 +1,5 @@
 //! The part of a segment's record that lets its replica set recover from one member (docs/internals/protocol.md,
-//! rule 11). It is empty below feature level 5.
+//! rule 11).
 
 use serde::{Deserialize, Serialize};
 

@@ -11,17 +11,16 @@ use crate::{geometry::BLOCK_BYTES, ids::VolumeId, rpc};
 pub const LIVE: u64 = 0;
 /// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
 pub const UNPLACED: u64 = 1;
-/// Like [`USAGE`], but the counts are of blocks. Requires feature level 4.
+/// Like [`USAGE`], but the counts are of blocks.
 pub const BLOCK_USAGE: u64 = u64::MAX - 3;
 /// As the base of a map, marks the blocks that are inherited. A map of the live volume also grants the
-/// [`INHERITED_LEASE`]. Requires feature level 4.
+/// [`INHERITED_LEASE`].
 pub const INHERITED: u64 = u64::MAX - 2;
 /// How long, after a request for a map against [`INHERITED`], no attachment with a newer token becomes ready.
 pub const INHERITED_LEASE: Duration = Duration::from_millis(250);
 /// Stands for a clone's parent as the base of a map, which then marks the chunks that are no longer inherited.
-/// Older servers refuse it as invalid.
 pub const PARENT: u64 = u64::MAX - 1;
-/// A pseudo-snapshot whose first block holds the segment's [`Usage`]. Older servers refuse it as invalid.
+/// A pseudo-snapshot whose first block holds the segment's [`Usage`].
 pub const USAGE: u64 = u64::MAX;
 
 /// The snapshots that a segment's primary must preserve, create or free.

@@ -228,8 +228,7 @@ struct Info {
     applied: u64,
     members: usize,
     state_hash: String,
-    /// Absent if the leader runs a release before 0.4.0.
-    default_replicas: Option<u32>,
+    default_replicas: u32,
     /// Set while the cluster, restored from a backup, waits for its chunkservers.
     restore: Option<Restore>,
 }
@@ -290,7 +289,7 @@ impl From<&rpc::StatusReply> for Info {
             applied: s.applied,
             members: s.nodes.len(),
             state_hash: s.state_hash.clone(),
-            default_replicas: (s.default_replicas != 0).then_some(s.default_replicas),
+            default_replicas: s.default_replicas,
             restore: s.restore.clone().map(|r| {
                 let rpc::RestoreStatus { servers, reported, awaited, keys_damaged } = r;
                 Restore { servers, reported, awaited, keys_damaged }
@@ -311,7 +310,7 @@ item! {
     "MEMBERS" => self.members,
     "STATE-HASH" => self.state_hash,
     "RESTORE" => self.restore.as_ref().map_or_else(|| "none".to_owned(), Restore::text),
-    "REPLICAS" => or_dash(self.default_replicas),
+    "REPLICAS" => self.default_replicas,
 }
 
 #[derive(Serialize)]

@@ -8,7 +8,6 @@ use clap::Subcommand;
 use serde::Serialize;
 use tidewater_client::{Cluster, rpc, tls};
 use tidewater_mount::{Driver, Mount, ServerState};
-use tidewater_proto::feature_level;
 
 use super::{
     Context,
@@ -164,11 +163,8 @@ async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
         let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
         tls::install(mount.tls_directory().map(load).transpose()?);
         let cluster = Cluster::builder().endpoints(mount.endpoints()).timeout(context.timeout);
-        let status = cluster.build()?.status(rpc::StatusRequest {}).await?;
-        if status.feature_level < feature_level::SEGMENT_PLANNING {
-            return Err(Failure::new(Code::Conflict, "the cluster is below feature level 2")
-                .hint("upgrade every server, then run `tidewater cluster upgrade finalize`"));
-        }
+        // A new server could not resume the attachment while the cluster is unreachable.
+        cluster.build()?.status(rpc::StatusRequest {}).await?;
     }
     Ok(mount.restart(helper::command, context.timeout)?)
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde::Serialize;
-use tidewater_client::{MetaCode, MetaError};
+use tidewater_client::MetaError;
 use tidewater_proto::{
     erasure::{CodingPolicy, Scheme},
     rpc,
@@ -75,14 +75,10 @@ pub(crate) struct ThawArgs {
     wait: bool,
 }
 
-/// The status of one volume, or with an empty name of all that use erasure coding. A leader of the first release
-/// reports none.
+/// The status of one volume, or with an empty name of all that use erasure coding.
 async fn statuses(context: &Context, name: &str) -> Result<Vec<rpc::CodingStatus>, MetaError> {
     let request = rpc::ListCodingStatusRequest { volume: name.to_owned() };
-    match context.cluster.list_coding_status(request).await {
-        Err(error) if error.code == MetaCode::Unsupported => Ok(Vec::new()),
-        reply => Ok(reply?.volumes),
-    }
+    Ok(context.cluster.list_coding_status(request).await?.volumes)
 }
 
 async fn status(context: &Context, name: &str) -> Result<rpc::CodingStatus, MetaError> {

@@ -4,13 +4,13 @@ use serde::Serialize;
 use tidewater_meta::findings::Finding;
 use tidewater_proto::{rpc, units::counted};
 
-use super::{HostNames, cluster, health, node};
+use super::{HostNames, cluster, node};
 use crate::{commands::Context, failure::Failure, output::item};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
     let servers = node::list(context).await?;
-    let found = health::check(context, &status).await?;
+    let found = context.cluster.get_health(rpc::Empty {}).await?;
     let names = HostNames::known_to(&context.cluster).await;
     context.output.one(&Status::new(&status, &servers, &found, names))
 }

@@ -2,7 +2,6 @@
 
 use tidewater_client::Reason;
 use tidewater_proto::{
-    feature_level::RELEASE_0_2,
     ids::VolumeId,
     rpc,
     template::{former_name, retired_name},
@@ -18,11 +17,6 @@ pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failur
     let row = volume::get(context, &name).await?;
     if former_name(&name, VolumeId(row.id)).is_some() {
         return volume::show(context, &row);
-    }
-    if cluster.get_upgrade_status(rpc::Empty {}).await?.level < RELEASE_0_2 {
-        let message = format!("retiring a volume needs feature level {RELEASE_0_2}");
-        return Err(Failure::new(Code::Conflict, message)
-            .hint("`tidewater cluster upgrade status` shows what remains to be upgraded"));
     }
     let request = rpc::ListSnapshotsRequest { volume: name.clone() };
     let snapshots = cluster.list_snapshots(request).await?.snapshots;

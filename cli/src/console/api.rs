@@ -1,4 +1,4 @@
-//! `GET /api/VIEW` returns either the output of a read-only CLI command with `-o json`, or one of the [`views`].
+//! `GET /api/VIEW` returns either the output of a read-only CLI command with `-o json`, or one of the [`views`](super::views).
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use super::{
     cache::{Answer, Cache},
     repositories::{self, Repositories},
-    views::{self, Parameters, View},
+    views::{Parameters, View},
 };
 use crate::{
     args::{check_endpoint, query},
@@ -175,10 +175,7 @@ impl Api {
         let _permit = self.permits.acquire().await.expect("never closed");
         match view.fetch(&self.context, parameters).await {
             Ok(document) => (StatusCode::OK, document.to_string().into()),
-            Err(views::Error::Unsupported(failure)) => {
-                (StatusCode::NOT_IMPLEMENTED, refusal(&failure).1)
-            }
-            Err(views::Error::Failed(failure)) => refusal(&failure),
+            Err(failure) => refusal(&failure),
         }
     }
 }

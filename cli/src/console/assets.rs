@@ -22,7 +22,6 @@ const FILES: &[(&str, &str)] = embed![
     "command.js",
     "console.css",
     "dom.js",
-    "fallback.js",
     "format.js",
     "hosts.js",
     "icon.svg",

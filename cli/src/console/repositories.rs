@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_client::{Cluster, MetaCode};
+use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
 use crate::failure::{Code, Failure};
@@ -23,10 +23,7 @@ impl Repositories {
 
     /// Includes the repositories of policies, which only the CLI can introduce.
     pub(super) async fn all(&self, cluster: &Cluster) -> Result<BTreeSet<String>, Failure> {
-        let policies = match cluster.list_policies(rpc::ListPoliciesRequest::default()).await {
-            Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
-            reply => reply?.policies,
-        };
+        let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
         let named = policies.into_iter().filter_map(|policy| Some(policy.settings?.repository));
         Ok(named.filter(|address| !address.is_empty()).chain(self.0.clone()).collect())
     }

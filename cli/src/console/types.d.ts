@@ -123,11 +123,6 @@ interface Group {
   /** One for each volume. The subject is that of its first finding. */
   summaries?: (Finding & { label: string; count: number })[];
 }
-interface CommandFinding extends Finding {
-  code: string;
-  severity: string;
-  omitted?: number;
-}
 
 interface Load {
   iops: number;
@@ -145,19 +140,17 @@ interface ServerLoad {
   utilization: number | null;
 }
 
-/** Here and below, an optional field is absent if the meta leader is of an earlier release. */
 interface Summary {
-  isPartial?: boolean;
   timeMs: number;
   groups: Group[];
-  healthAgeMs?: number;
+  healthAgeMs: number;
   volumes: number;
-  volumesWarning?: number;
-  volumesError?: number;
+  volumesWarning: number;
+  volumesError: number;
   servers: number;
   serversAlive: number;
-  intervalMs?: number | null;
-  load?: Load | null;
+  intervalMs: number | null;
+  load: Load | null;
   serverLoads: ServerLoad[];
 }
 
@@ -199,7 +192,6 @@ interface Volume {
   pin?: object;
   limits?: Limits;
   erasure?: { scheme: string | null; state: string; codedBytes: number; savedBytes: number };
-  findings?: CommandFinding[];
 }
 
 interface VolumeRow {
@@ -237,14 +229,14 @@ interface Locality {
 }
 
 interface VolumeDetail {
-  locality?: Locality | null;
+  locality: Locality | null;
   volume: Volume;
   row: VolumeRow;
   groups: Group[];
-  limitsForm?: Values;
-  servers?: Share[];
-  schedule?: { everyMs: number; keep: number } | null;
-  slo?: Slo | null;
+  limitsForm: Values;
+  servers: Share[];
+  schedule: { everyMs: number; keep: number } | null;
+  slo: Slo | null;
 }
 
 interface Snapshot {
@@ -283,7 +275,7 @@ interface AuditEvent {
   actor: string;
   reason: string;
   detail: string;
-  message: string | null;
+  message: string;
 }
 interface Quota {
   prefix: string | null;
@@ -448,20 +440,13 @@ interface Views {
   planner: Planner;
   load: LoadHistory;
   outlook: Outlook;
-  status: { volumes: number; servers: number; serversAlive: number };
-  health: List<CommandFinding>;
   members: List<Member>;
   hosts: List<Host>;
   "host-names": { hosts: Record<string, string> };
   nodes: List<Server>;
-  volumes: List<Volume>;
-  volume: Volume;
   snapshots: List<Snapshot>;
   forecast: Forecast;
   heat: Heat;
-  programs: List<{ name: string; attachments: Attachment[] }>;
-  usage: List<Load & { type: string; name: string; readBytesPerSecond: number; writeBytesPerSecond: number }>;
-  events: List<AuditEvent & { time: string }>;
   space: List<SpaceForecast>;
   report: PlannerReport;
   jobs: List<Job>;

@@ -154,8 +154,6 @@ impl Mount {
 
     /// Replaces the keeper and then the server with processes of the calling binary, and waits up to `timeout` for
     /// each. I/O pauses meanwhile. `helper` is as in [`Options::new`](crate::Options::new).
-    ///
-    /// The cluster must be at feature level 2, or the mount is lost.
     pub fn restart(&self, helper: fn() -> Command, timeout: Duration) -> Result<Self> {
         if let Some(reason) = &self.reason {
             return Err(Error::Lost(reason.clone()));

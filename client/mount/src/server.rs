@@ -19,7 +19,7 @@ use std::{
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
 };
-use tidewater_proto::{feature_level, tls};
+use tidewater_proto::tls;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -61,8 +61,6 @@ pub struct Server {
     pub(crate) entry: Entry,
     record: Record,
     pub(crate) exports: Exports,
-    /// Whether the cluster let a new server resume the attachment when this one started.
-    can_resume: bool,
     /// SIGTERM and SIGINT, unless the process serves for a [`SharedServer`](crate::SharedServer).
     signals: StopSignals,
     /// A restarted server holds its lock as its standard input instead.
@@ -268,8 +266,7 @@ impl Server {
             }
         };
         let cluster = cluster.clone();
-        let can_resume = status.feature_level >= feature_level::SEGMENT_PLANNING;
-        Ok(Self { cluster, entry, record, exports, can_resume, signals, _lock: Some(lock) })
+        Ok(Self { cluster, entry, record, exports, signals, _lock: Some(lock) })
     }
 
     /// Resumes the attachment of a dead server, whose lock the caller holds, and continues on its `connection`.
@@ -298,15 +295,7 @@ impl Server {
         exports.pace = pace;
         entry.announce(Role::Server, true)?;
         let entry = entry.clone();
-        Ok(Self {
-            cluster,
-            entry,
-            record,
-            exports,
-            can_resume: true,
-            signals: StopSignals::default(),
-            _lock: None,
-        })
+        Ok(Self { cluster, entry, record, exports, signals: StopSignals::default(), _lock: None })
     }
 
     /// Describes the mount or device.
@@ -321,12 +310,8 @@ impl Server {
 
     /// Why the mount would not outlive this process, if it would not.
     pub fn caveat(&self) -> Option<&'static str> {
-        if !self.record.can_hand_over {
-            return Some(
-                "FUSE can change servers only from Linux 6.9; load the nbd module instead",
-            );
-        }
-        (!self.can_resume).then_some("the cluster is below feature level 2")
+        (!self.record.can_hand_over)
+            .then_some("FUSE can change servers only from Linux 6.9; load the nbd module instead")
     }
 
     /// Serves until the file system is unmounted or the device is detached, which SIGTERM and SIGINT also request.
@@ -458,7 +443,7 @@ async fn reattach(
         )?;
         match cluster.volume(&record.volume).open(options).await {
             Ok(volume) => return Ok(Some(volume)),
-            // A meta node of an earlier release refuses the request for its empty volume name.
+            // The leader has refused the resume, and would refuse a retry too.
             Err(OpenError::Meta { source, .. })
                 if matches!(
                     source.code,

@@ -1,15 +1,12 @@
 //! Attachments and snapshots that last no longer than the task that uses them.
 
-use tidewater_proto::{
-    meta_client::{MetaCode, MetaError},
-    rpc,
-};
+use tidewater_proto::{meta_client::MetaError, rpc};
 
 use super::{Cluster, jobs::call, snapshot::identified};
 
 super::service_calls! {
     attachments_client::AttachmentsClient:
-    /// Names the program on whose behalf an attachment is used. Needs feature level 3.
+    /// Names the program on whose behalf an attachment is used.
     attribute_attachment(AttributeRequest) -> Empty;
     /// Deletes a snapshot as soon as it has no clones. Until then it is called `.released-ID`, and its name is free.
     release_snapshot(SnapshotRequest) -> Empty;
@@ -28,8 +25,7 @@ impl Cluster {
     }
 
     /// Like [`create_snapshot`](Self::create_snapshot), for a snapshot that the caller opens at once and deletes
-    /// afterwards. If the caller dies, the cluster deletes the snapshot after 12 seconds without a reader. Below
-    /// feature level 2, this creates an ordinary snapshot.
+    /// afterwards. If the caller dies, the cluster deletes the snapshot after 12 seconds without a reader.
     ///
     /// # Errors
     ///
@@ -42,11 +38,6 @@ impl Cluster {
         let call = || {
             call!(self, attachments_client::AttachmentsClient, create_temporary_snapshot, &request)
         };
-        match self.until_created(&request, call).await {
-            Err(error) if error.code == MetaCode::Unsupported => {
-                self.create_snapshot(request).await
-            }
-            answer => answer,
-        }
+        self.until_created(&request, call).await
     }
 }

@@ -56,11 +56,10 @@ impl Cluster {
                 row.parent
             )));
         }
-        let is_recorded = self.jobs_of(volume).await?.tracks_client_jobs;
         let mut reader = self.job_writer("flatten").take_over_own();
         reader.mode = crate::Mode::ReadOnly;
         let opened = self.volume(volume).open(reader).await?;
-        let work = self.flatten(&opened, row.segment_bytes, is_recorded, progress);
+        let work = self.flatten(&opened, row.segment_bytes, progress);
         closing(&opened, work).await.map_err(or_cancelled)
     }
 
@@ -68,7 +67,6 @@ impl Cluster {
         &self,
         volume: &Volume,
         segment_bytes: u64,
-        is_recorded: bool,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let session = session_of(volume).await?;
@@ -76,14 +74,11 @@ impl Cluster {
         let segments = stream::iter(0..size.div_ceil(segment_bytes) as u32);
         let counts = segments.map(|index| inherited_chunks(volume, segment_bytes, index));
         let segments: Vec<_> = counts.buffered(PARALLEL).try_collect().await?;
-        if is_recorded {
-            let growth: Vec<_> = segments.iter().copied().filter(|s| s.chunks > 0).collect();
-            let total_bytes = growth.iter().map(|s| u64::from(s.chunks) * CHUNK_BYTES).sum();
-            let request =
-                rpc::BeginJobRequest { session, total_bytes, growth, ..Default::default() };
-            call!(self, begin_job, request).await?;
-        }
-        let job = Reporter::new(self, is_recorded.then_some(session));
+        let growth: Vec<_> = segments.iter().copied().filter(|s| s.chunks > 0).collect();
+        let total_bytes = growth.iter().map(|s| u64::from(s.chunks) * CHUNK_BYTES).sum();
+        let request = rpc::BeginJobRequest { session, total_bytes, growth, ..Default::default() };
+        call!(self, begin_job, request).await?;
+        let job = Reporter::new(self, session);
         let copy = async {
             let mut done = 0;
             for rpc::SegmentGrowth { index, chunks } in segments {

@@ -4,6 +4,7 @@ super::service_calls! {
     force_client::ForceClient:
     /// Reports which segments are blocked, and what forcing them would lose. It changes nothing.
     plan_force(PlanForceRequest) -> PlanForceReply;
-    /// Like [`force_segment`](Self::force_segment) for up to 256 segments, and reports what is known about each loss.
+    /// Recovers each of up to 256 segments from one surviving replica, and reports what is known about each loss.
+    /// Writes held only by other replicas are lost.
     force_segments(ForceSegmentsRequest) -> ForceSegmentsReply;
 }

@@ -60,8 +60,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails with [`Conflict`](crate::MetaCode::Conflict) if a destination is already attached. It also fails below
-    /// feature level 3, and if the leader does not answer in time.
+    /// Fails with [`Conflict`](crate::MetaCode::Conflict) if a destination is already attached. It also fails
+    /// if the leader does not answer in time.
     pub async fn announce_handover(
         &self,
         volume: &str,
@@ -77,7 +77,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the volume does not exist, below feature level 3, and if the leader does not answer in time.
+    /// Fails if the volume does not exist, or if the leader does not answer in time.
     pub async fn withdraw_handover(
         &self,
         volume: &str,

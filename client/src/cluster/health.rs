@@ -3,7 +3,7 @@
 super::service_calls! {
     health_client::HealthClient:
     /// Returns the problems that the leader finds in the cluster, with an exact total and up to 100 findings per
-    /// code. A leader of an earlier release fails with [`Unsupported`](crate::MetaCode::Unsupported).
+    /// code.
     ///
     /// ```no_run
     /// use tidewater_client::{Cluster, MetaError, rpc};

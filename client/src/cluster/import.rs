@@ -7,7 +7,7 @@ use tidewater_proto::{
 
 use super::{
     Cluster,
-    jobs::{Reporter, call, session_of},
+    jobs::{Reporter, call, refused_finish, session_of},
     snapshot::SnapshotError,
 };
 use crate::{BlockDeviceExt as _, Open, Volume, keys::Encryption};
@@ -23,8 +23,8 @@ impl Cluster {
     /// volume, which keeps the temporary name if another volume has taken the final one meanwhile.
     ///
     /// The operation is listed as a `restore` job, and reserves space for `data_bytes`. `fill` receives the volume
-    /// and a function to call with the bytes written so far. The incomplete volume is purged after an error or a
-    /// cancellation and, from feature level 2, after a crash of this process.
+    /// and a function to call with the bytes written so far. The incomplete volume is purged after an error, a
+    /// cancellation or a crash of this process.
     ///
     /// # Errors
     ///
@@ -42,7 +42,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Also fails if an encrypted volume is requested below feature level 4.
+    /// As for [`import_volume`](Self::import_volume).
     pub async fn import_volume_with<E: From<SnapshotError>>(
         &self,
         request: rpc::CreateVolumeRequest,
@@ -50,26 +50,23 @@ impl Cluster {
         data_bytes: u64,
         fill: impl AsyncFnOnce(&Volume, &dyn Fn(u64)) -> Result<(), E>,
     ) -> Result<rpc::Volume, E> {
-        let name = request.name.clone();
+        let temporary_name = temporary_name(&request.name);
         let (keys, access) = encryption.prepare().await;
-        let (temporary, is_recorded) =
-            self.begin_import(request, keys, data_bytes).await.map_err(SnapshotError::from)?;
+        let begin =
+            rpc::BeginImportRequest { volume: Some(request), temporary_name, data_bytes, keys };
+        let temporary = call!(self, begin_import, begin).await.map_err(SnapshotError::from)?;
         let import = async {
             let writer = Open { access, ..self.job_writer("restore") };
             let opened = self.volume(&temporary.name).open(writer);
             let volume = opened.await.map_err(SnapshotError::from)?;
             let work = async {
                 let session = session_of(&volume).await.map_err(SnapshotError::from)?;
-                let job = Reporter::new(self, is_recorded.then_some(session));
+                let job = Reporter::new(self, session);
                 // The first report ties the job to this attachment.
                 job.send().await.map_err(SnapshotError::from)?;
                 job.run(fill(&volume, &|done| job.set(done))).await?;
                 volume.flush().await.map_err(SnapshotError::from)?;
-                let named = if is_recorded {
-                    call!(self, finish_import, rpc::AttachmentRequest { session }).await
-                } else {
-                    self.rename_import(&temporary, name).await
-                };
+                let named = call!(self, finish_import, rpc::AttachmentRequest { session }).await;
                 Ok::<_, E>(named.map_err(SnapshotError::from)?)
             };
             let result = work.await;
@@ -82,15 +79,15 @@ impl Cluster {
         if result.is_err()
             && let Err(error) = self.discard_import(&temporary).await
             && error.code != MetaCode::NotFound
-            && !is_recorded
         {
-            tracing::warn!(%error, "the incomplete volume {} remains", temporary.name);
+            // The leader purges the volume once the job has been abandoned.
+            tracing::debug!(%error, volume = temporary.name, "cannot purge an incomplete volume");
         }
         result
     }
 
     /// Checks that the cluster has room for another `data_bytes` of an [import](Self::import_volume) whose size was
-    /// unknown at its start. Meta nodes before release 0.3.0 accept any amount.
+    /// unknown at its start.
     ///
     /// # Errors
     ///
@@ -101,46 +98,8 @@ impl Cluster {
         data_bytes: u64,
     ) -> Result<(), SnapshotError> {
         let request = rpc::ImportSpaceRequest { session: session_of(volume).await?, data_bytes };
-        match call!(self, check_import_space, request).await {
-            // A cluster below feature level 2 has no record of the job.
-            Err(error) if !matches!(error.code, MetaCode::Unsupported | MetaCode::NotFound) => {
-                Err(error.into())
-            }
-            Ok(_) | Err(_) => Ok(()),
-        }
-    }
-
-    /// Returns the temporary volume, and whether the cluster has recorded the job.
-    async fn begin_import(
-        &self,
-        volume: rpc::CreateVolumeRequest,
-        keys: Option<rpc::KeySlots>,
-        data_bytes: u64,
-    ) -> Result<(rpc::Volume, bool), MetaError> {
-        if keys.is_some() {
-            self.check_encryption_level().await?;
-        }
-        let temporary_name = temporary_name(&volume.name);
-        if keys.is_none() && !self.jobs_of("").await?.tracks_client_jobs {
-            let request = rpc::CreateVolumeRequest { name: temporary_name, ..volume };
-            return Ok((self.create_volume(request).await?, false));
-        }
-        let request =
-            rpc::BeginImportRequest { volume: Some(volume), temporary_name, data_bytes, keys };
-        Ok((call!(self, begin_import, request).await?, true))
-    }
-
-    async fn rename_import(
-        &self,
-        volume: &rpc::Volume,
-        to: String,
-    ) -> Result<rpc::Volume, MetaError> {
-        let name = volume.name.clone();
-        let request = rpc::RenameVolumeRequest { name, to, volume_id: volume.id, force: true };
-        match self.rename_volume(request).await {
-            Err(error) if !error.is_transient() => Ok(volume.clone()),
-            renamed => renamed,
-        }
+        call!(self, check_import_space, request).await.map_err(refused_finish)?;
+        Ok(())
     }
 
     /// Finds the volume by its temporary name, so a volume that was completed after all is safe.

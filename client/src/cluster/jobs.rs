@@ -56,13 +56,12 @@ pub(super) fn refused_finish(error: MetaError) -> SnapshotError {
 /// A job that runs in this process.
 pub(super) struct Reporter<'a> {
     cluster: &'a Cluster,
-    /// `None` if the cluster cannot record the job.
-    session: Option<u64>,
+    session: u64,
     done_bytes: AtomicU64,
 }
 
 impl<'a> Reporter<'a> {
-    pub(super) fn new(cluster: &'a Cluster, session: Option<u64>) -> Self {
+    pub(super) fn new(cluster: &'a Cluster, session: u64) -> Self {
         Self { cluster, session, done_bytes: AtomicU64::new(0) }
     }
 
@@ -71,7 +70,7 @@ impl<'a> Reporter<'a> {
     }
 
     pub(super) async fn send(&self) -> Result<(), MetaError> {
-        let Some(session) = self.session else { return Ok(()) };
+        let session = self.session;
         let done_bytes = self.done_bytes.load(Ordering::Relaxed);
         call!(self.cluster, report_job, rpc::JobProgress { session, done_bytes }).await.map(drop)
     }
@@ -159,12 +158,10 @@ impl Cluster {
         call!(self, cancel_job, request).await.map(drop)
     }
 
-    /// The jobs of `volume`, or of all volumes. A leader without the service has none, and records none.
-    pub(super) async fn jobs_of(&self, volume: &str) -> Result<rpc::ListJobsReply, MetaError> {
-        match self.list_jobs(rpc::ListJobsRequest { volume: volume.to_owned() }).await {
-            Err(error) if error.code == MetaCode::Unsupported => Ok(rpc::ListJobsReply::default()),
-            reply => reply,
-        }
+    /// The job that has locked `volume`, if there is one.
+    pub(super) async fn locking_job(&self, volume: &str) -> Result<Option<rpc::Job>, MetaError> {
+        let listed = self.list_jobs(rpc::ListJobsRequest { volume: volume.to_owned() }).await?;
+        Ok(listed.jobs.into_iter().find(|job| job.locks_volume))
     }
 
     /// Options for the attachment through which a job writes.

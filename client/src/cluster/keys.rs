@@ -1,7 +1,6 @@
 //! Creates encrypted volumes, and changes their keys.
 
 use tidewater_proto::{
-    feature_level::RELEASE_0_3,
     meta_client::{MetaCode, MetaError},
     reason::Reason,
     rpc,
@@ -27,7 +26,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails like [`create_limited_volume`](Self::create_limited_volume), and below feature level 4.
+    /// Fails like [`create_limited_volume`](Self::create_limited_volume).
     pub async fn create_encrypted_volume(
         &self,
         volume: rpc::CreateVolumeRequest,
@@ -38,19 +37,6 @@ impl Cluster {
         let request =
             rpc::CreateEncryptedVolumeRequest { volume: Some(volume), changes: limits, keys };
         call!(self, keys_client::KeysClient, create_encrypted_volume, request).await
-    }
-
-    /// Must precede a request that has gained a field for key slots, because a released leader ignores that field.
-    pub(super) async fn check_encryption_level(&self) -> Result<(), MetaError> {
-        let level = self.status(rpc::StatusRequest {}).await?.feature_level;
-        if level >= RELEASE_0_3 {
-            return Ok(());
-        }
-        let message = format!(
-            "encrypted volumes need feature level {RELEASE_0_3}, but the cluster is at level {level}; upgrade every \
-             server, then run `tidewater cluster upgrade finalize`"
-        );
-        Err(MetaError::new(MetaCode::Conflict, message))
     }
 
     /// Fails if opening `volume` with this [key directory](crate::Open::key_directory) would fail for its key.

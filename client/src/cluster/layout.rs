@@ -4,12 +4,9 @@ use tidewater_proto::{meta_client::MetaError, rpc};
 
 use super::Cluster;
 
-/// The default in releases that do not report one.
-const EARLIER_DEFAULT: u32 = 3;
-
 super::service_calls! {
     layout_client::LayoutClient:
-    /// Sets the number of replicas for new volumes that name none. Needs feature level 5.
+    /// Sets the number of replicas for new volumes that name none.
     set_default_replicas(DefaultReplicas) -> Empty;
 }
 
@@ -21,7 +18,6 @@ impl Cluster {
     ///
     /// Fails if no meta node answers.
     pub async fn default_replicas(&self) -> Result<u32, MetaError> {
-        let reported = self.status(rpc::StatusRequest {}).await?.default_replicas;
-        Ok(if reported == 0 { EARLIER_DEFAULT } else { reported })
+        Ok(self.status(rpc::StatusRequest {}).await?.default_replicas)
     }
 }

@@ -2,8 +2,8 @@
 
 super::service_calls! {
     limits_client::LimitsClient:
-    /// Changes the listed settings of a volume, and keeps the others. Open sessions follow. Needs feature level 2.
+    /// Changes the listed settings of a volume, and keeps the others. Open sessions follow.
     set_volume_limits(SetVolumeLimitsRequest) -> Volume;
-    /// Creates a volume that has limits from the start. Needs feature level 2.
+    /// Creates a volume that has limits from the start.
     create_limited_volume(CreateLimitedVolumeRequest) -> Volume;
 }

@@ -1,4 +1,4 @@
-//! Protection policies. Changes need feature level 5.
+//! Protection policies.
 
 use tidewater_proto::{meta_client::MetaError, rpc};
 

@@ -2,7 +2,7 @@
 
 super::service_calls! {
     quotas_client::QuotasClient:
-    /// Sets or removes the quota of a name prefix or of the cluster. Needs feature level 3.
+    /// Sets or removes the quota of a name prefix or of the cluster.
     set_quota(SetQuotaRequest) -> Empty;
     /// Lists the quotas with their use, the cluster's first.
     list_quotas(Empty) -> ListQuotasReply;

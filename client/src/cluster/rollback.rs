@@ -24,10 +24,8 @@ enum Start {
     WithUndo,
     /// Reads all the data first, so that a damaged snapshot changes nothing.
     Verified,
-    /// Like `Verified`, on a cluster that cannot record jobs.
-    Unrecorded,
     /// An earlier attempt has locked the volume.
-    Resumed { is_recorded: bool },
+    Resumed,
 }
 
 /// The blocks of a volume, by chunk.
@@ -114,8 +112,7 @@ impl Cluster {
     ///
     /// The rollback first reserves its space and takes an undo snapshot, which it deletes at the end. If it then meets
     /// corrupt data or runs out of space, it restores the earlier contents. After any other interruption, the volume
-    /// refuses attachments until this method or [`cancel_job`](Self::cancel_job) is called and succeeds. Below feature
-    /// level 2, the method behaves like [`roll_back_volume_without_undo`](Self::roll_back_volume_without_undo).
+    /// refuses attachments until this method or [`cancel_job`](Self::cancel_job) is called and succeeds.
     ///
     /// # Errors
     ///
@@ -159,32 +156,27 @@ impl Cluster {
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let volume = &target.volume;
-        let listed = self.jobs_of(volume).await?;
-        let is_recorded = listed.tracks_client_jobs;
-        let start = match listed.jobs.iter().any(|job| job.locks_volume) {
-            true => Start::Resumed { is_recorded },
-            false if is_recorded && wants_undo => Start::WithUndo,
-            false if is_recorded => Start::Verified,
-            false => Start::Unrecorded,
+        let start = match self.locking_job(volume).await? {
+            Some(_) => Start::Resumed,
+            None if wants_undo => Start::WithUndo,
+            None => Start::Verified,
         };
         let Err(error) = self.attempt(target, start, &mut progress).await else {
             return Ok(());
         };
         let error = or_cancelled(error);
-        let Ok(rpc::ListJobsReply { jobs, .. }) = self.jobs_of(volume).await else {
+        let Ok(job) = self.locking_job(volume).await else {
             return Err(error);
         };
-        match (error, jobs.iter().find(|job| job.locks_volume)) {
-            (SnapshotError::Io(cause), None) if start != Start::Unrecorded => {
-                Err(SnapshotError::NotRolledBack(cause))
-            }
+        match (error, job) {
+            (SnapshotError::Io(cause), None) => Err(SnapshotError::NotRolledBack(cause)),
             (error @ SnapshotError::Cancelled, _) | (error, None) => Err(error),
             // A repeat would fail in the same way. After an outage, in contrast, the undo would fail too.
             (SnapshotError::Io(cause), Some(job))
                 if matches!(cause.kind, Kind::Corrupt | Kind::NoSpace)
                     && !job.undo_snapshot.is_empty() =>
             {
-                self.undo_rollback(job, progress).await?;
+                self.undo_rollback(&job, progress).await?;
                 Err(SnapshotError::NotRolledBack(cause))
             }
             (error, Some(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
@@ -197,9 +189,8 @@ impl Cluster {
         job: &rpc::Job,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let start = Start::Resumed { is_recorded: true };
         let undo = self.readable(&job.subject, &job.undo_snapshot).await?;
-        match self.attempt(&undo, start, &mut progress).await {
+        match self.attempt(&undo, Start::Resumed, &mut progress).await {
             Err(error @ SnapshotError::Io(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
             result => result,
         }
@@ -218,12 +209,9 @@ impl Cluster {
         let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
         let source = self.volume(volume).open(bound(reader)).await?;
         let result = async {
-            if start == Start::Unrecorded {
-                self.verify_unrecorded(&source, target).await?;
-            }
             let writer = match start {
                 Start::WithUndo | Start::Verified => self.job_writer("rollback").take_over_own(),
-                Start::Unrecorded | Start::Resumed { .. } => {
+                Start::Resumed => {
                     self.job_writer("rollback").intending(Intent::RollBack(snapshot.clone()))
                 }
             };
@@ -234,16 +222,6 @@ impl Cluster {
         // Finishing an undo deletes the snapshot, which ends this attachment.
         drop(source.close().await);
         result
-    }
-
-    /// Reads the data of a rollback before its attachment locks the volume.
-    async fn verify_unrecorded(
-        &self,
-        source: &Volume,
-        target: &rpc::Snapshot,
-    ) -> Result<(), SnapshotError> {
-        let blocks = self.plan(source, target, Start::WithUndo).await?.blocks;
-        copy(&blocks, (source, source.info().size_bytes), None, |_| {}).await
     }
 
     async fn overwrite(
@@ -258,15 +236,11 @@ impl Cluster {
         let RollbackPlan { blocks, growth } = self.plan(volume, target, start).await?;
         let total_bytes = blocks.values().map(|set| u64::from(set.len()) * BLOCK_BYTES).sum();
         let source = (source, volume.info().size_bytes);
-        let is_recorded =
-            !matches!(start, Start::Unrecorded | Start::Resumed { is_recorded: false });
-        let job = Reporter::new(self, is_recorded.then_some(session));
-        if is_recorded {
-            let snapshot = target.name.clone();
-            let no_undo = start != Start::WithUndo;
-            let request = rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth };
-            call!(self, begin_job, request).await?;
-        }
+        let snapshot = target.name.clone();
+        let no_undo = start != Start::WithUndo;
+        let request = rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth };
+        call!(self, begin_job, request).await?;
+        let job = Reporter::new(self, session);
         if start == Start::Verified {
             job.run(copy(&blocks, source, None, |done| job.set(done))).await?;
             job.set(0);

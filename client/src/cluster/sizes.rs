@@ -1,4 +1,4 @@
-//! Size changes that must be atomic. They need feature level 3.
+//! Size changes that must be atomic.
 
 super::service_calls! {
     sizes_client::SizesClient:

@@ -6,10 +6,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use tidewater_proto::{
-    meta_client::{MetaCode, MetaError},
-    rpc,
-};
+use tidewater_proto::{meta_client::MetaError, rpc};
 
 use super::{
     Cluster,
@@ -92,7 +89,7 @@ impl StandbyWriter {
         call!(self.cluster, standbys_client::StandbysClient, begin_standby_update, request)
             .await
             .map_err(refused_finish)?;
-        let job = Reporter::new(&self.cluster, Some(self.session));
+        let job = Reporter::new(&self.cluster, self.session);
         job.run(async {
             fill(&self.volume, &|done| job.set(done)).await?;
             self.volume.flush().await.map_err(|error| E::from(error.into()))
@@ -114,7 +111,7 @@ impl StandbyWriter {
 }
 
 impl Cluster {
-    /// Creates an empty standby, or grows an existing standby of the same source. Needs feature level 3, or 4 with keys.
+    /// Creates an empty standby, or grows an existing standby of the same source.
     ///
     /// # Errors
     ///
@@ -124,9 +121,6 @@ impl Cluster {
         &self,
         request: rpc::PrepareStandbyRequest,
     ) -> Result<rpc::Standby, MetaError> {
-        if request.keys.is_some() {
-            self.check_encryption_level().await?;
-        }
         call!(self, standbys_client::StandbysClient, prepare_standby, request).await
     }
 
@@ -161,17 +155,11 @@ impl Cluster {
         Ok(self.standby_page(request).await?.standbys.pop().filter(|row| row.volume == volume))
     }
 
-    /// A leader without the service has no standbys.
     async fn standby_page(
         &self,
         request: rpc::ListStandbysRequest,
     ) -> Result<rpc::ListStandbysReply, MetaError> {
-        match call!(self, standbys_client::StandbysClient, list_standbys, request).await {
-            Err(error) if error.code == MetaCode::Unsupported => {
-                Ok(rpc::ListStandbysReply::default())
-            }
-            reply => reply,
-        }
+        call!(self, standbys_client::StandbysClient, list_standbys, request).await
     }
 
     /// Attaches a standby as its only follower, in place of one that has died.
@@ -249,10 +237,6 @@ impl Cluster {
         let Some(first) = writers.first() else { return Ok(Vec::new()) };
         if let Some(writer) = writers.iter().find(|w| w.is_partial.load(Ordering::Relaxed)) {
             return Err(conflict(format!("the update of standby {:?} has failed", writer.name)));
-        }
-        let mut backups = request.commits.iter().filter_map(|commit| commit.backup.as_ref());
-        if backups.any(|backup| backup.keys.is_some()) {
-            self.check_encryption_level().await?;
         }
         let mut timeouts = 1;
         loop {

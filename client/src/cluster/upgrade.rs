@@ -1,4 +1,4 @@
-//! Calls for rolling upgrades and health warnings.
+//! Calls for rolling upgrades.
 
 super::service_calls! {
     upgrades_client::UpgradesClient:
@@ -6,10 +6,4 @@ super::service_calls! {
     get_upgrade_status(Empty) -> UpgradeStatus;
     /// Raises the feature level once every server supports it.
     finalize_upgrade(Empty) -> UpgradeStatus;
-}
-
-super::service_calls! {
-    warnings_client::WarningsClient:
-    /// Lists the health warnings that the leader has raised.
-    list_warnings(Empty) -> ListWarningsReply;
 }

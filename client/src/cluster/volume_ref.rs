@@ -26,7 +26,7 @@ impl CreateOptions {
         Self { durability, ..self }
     }
 
-    /// [Encrypts](crate::keys) the volume with a new master key, which `secret` opens. Needs feature level 4.
+    /// [Encrypts](crate::keys) the volume with a new master key, which `secret` opens.
     #[must_use]
     pub fn encrypted(self, secret: Secret) -> Self {
         Self { secret: Some(secret), ..self }

@@ -230,7 +230,7 @@ impl Gateway {
     }
 
     /// Reports an export of the program `placeholder` as the program `vm/NAME` while a local QEMU with that `-name` uses
-    /// it. The instance is this host's name. Needs feature level 3.
+    /// it. The instance is this host's name.
     #[must_use]
     pub fn name_virtual_machines(mut self, placeholder: impl Into<String>) -> Self {
         self.settings.placeholder = Some(placeholder.into());

@@ -11,6 +11,7 @@ use std::{
 };
 
 use tidewater_proto::{
+    feature_level::OLDEST,
     ids::VolumeId,
     meta_client::{MetaCode, MetaError},
     record::Durability,
@@ -92,8 +93,6 @@ pub(super) struct Attached {
     pub(super) snapshot: Option<rpc::Snapshot>,
     /// The snapshot from which a clone inherits.
     pub(super) parent: Option<rpc::Snapshot>,
-    /// Whether the attachment also lets the session read the clone's ancestors.
-    pub(super) covers_ancestors: bool,
     pub(super) is_expiring: bool,
     pub(super) durability: Durability,
     pub(super) sizes: Arc<[u64]>,
@@ -132,6 +131,7 @@ impl<D: Dial> Session<D> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
         let status = environment.control.status().await.map_err(failed)?;
+        check_release(&status).map_err(failed)?;
         let target = environment.heartbeats_to.take().map(|to| (status.cluster.clone(), to));
         let control = Rc::clone(&environment.control);
         let intent = &options.intent;
@@ -157,17 +157,12 @@ impl<D: Dial> Session<D> {
         if record.segment_bytes == 0 {
             return Err(lacks("the size of a segment"));
         }
-        // An older meta node ignores the request for a snapshot and attaches the live volume.
+        // Without its snapshot or its parent, the session would return the wrong data.
         let wants_snapshot = !options.snapshot.is_empty() || attachment.snapshot != 0;
         let lacks_snapshot = wants_snapshot && reply.snapshot.is_none();
-        let refusal = if lacks_snapshot || !record.parent.is_empty() && reply.parent.is_none() {
-            Some(lacks("the snapshot"))
-        } else {
-            unwanted_writer(&attachment, &record, options).map(failed)
-        };
-        if let Some(refusal) = refusal {
+        if lacks_snapshot || !record.parent.is_empty() && reply.parent.is_none() {
             drop(control.detach(undo).await);
-            return Err(refusal);
+            return Err(lacks("the snapshot"));
         }
         // The reply shows whether this session has the lock, or is the destination of a handover.
         let lock = Rc::new(Lock::new(VolumeId(record.id), &attachment, control, target));
@@ -214,7 +209,6 @@ impl<D: Dial> Session<D> {
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
             snapshot: reply.snapshot,
             parent: reply.parent,
-            covers_ancestors: reply.covers_ancestors,
             is_expiring: options.expiring,
             durability: record.durability().into(),
             sizes: record.sizes.into(),
@@ -262,19 +256,20 @@ impl<D: Dial> Session<D> {
     }
 }
 
-/// The error for a reader that excludes writers and has found one. From feature level 3, the leader refuses instead.
-fn unwanted_writer(
-    own: &rpc::Attachment,
-    record: &rpc::Volume,
-    options: &Open,
-) -> Option<MetaError> {
-    let writes = |attachment: &&rpc::Attachment| attachment.mode() != rpc::AttachMode::ReadOnly;
-    let excludes =
-        options.excludes_writers && !options.intent.resumes() && !writes(&own) && own.snapshot == 0;
-    let rpc::Attachment { program, host, .. } =
-        record.attachments.iter().find(writes).filter(|_| excludes)?;
-    let message = format!("program {program:?} on host {host:?} is writing to the volume");
-    Some(MetaError::new(MetaCode::Conflict, message))
+/// Refuses a cluster that is too old for this client. Its meta nodes would ignore parts of a request, such as the key.
+fn check_release(status: &rpc::StatusReply) -> Result<(), MetaError> {
+    let level = status.feature_level;
+    let is_initialised = !status.cluster.is_empty();
+    // Meta nodes after release 0.4.0 raise the level by themselves, and make the attach wait until then.
+    let raises_itself = status.supported_level > OLDEST;
+    if level >= OLDEST || raises_itself || !is_initialised {
+        return Ok(());
+    }
+    let message = format!(
+        "the cluster is at feature level {level}, but this client needs level {OLDEST} (release 0.4.0); upgrade the \
+         cluster to this release, with all its processes stopped"
+    );
+    Err(MetaError::new(MetaCode::Unsupported, message))
 }
 
 /// Requests an attachment. If `given_up` fires, detaches repeatedly until the attach call returns, because

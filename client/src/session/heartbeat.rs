@@ -27,8 +27,6 @@ pub(super) const CALL: CallTimeouts =
     CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
 /// An unanswered heartbeat is also sent through the followers after this time, because it may report a broken link.
 const HEDGE: Duration = Duration::from_millis(500);
-/// Heartbeats between refreshes of the list of meta nodes.
-const REFRESH_PERIODS: u64 = 15;
 /// Failed detaches kept per cluster. The holders of any others are reported as dead.
 const DETACHES_MAX: usize = 10_000;
 /// Failed detaches repeated per period.
@@ -135,11 +133,7 @@ fn spawn(target: Caller, signals: Arc<Signals>) -> std::io::Result<()> {
 
 async fn run(meta: &MetaClient, target: &Caller, signals: &Signals) {
     let mut schedule = Schedule::new(signals);
-    for period in 0_u64.. {
-        // Meta nodes of earlier releases do not announce the members in their replies.
-        if period % REFRESH_PERIODS == 0 {
-            meta.refresh_nodes(CallTimeouts { total: PERIOD, ..CALL }).await;
-        }
+    loop {
         let occasion = schedule.next().await;
         let Some(mut request) = request_or_exit(target, occasion) else { return };
         request.resources = Some(tidewater_proto::resources::current());
@@ -158,7 +152,6 @@ async fn run(meta: &MetaClient, target: &Caller, signals: &Signals) {
                 // Only the heartbeat shows that these addresses still belong to the same cluster.
                 repeat_detaches(meta, target).await;
             }
-            // This includes meta nodes of an earlier release, which may be upgraded at any time.
             Err(error) => {
                 tracing::debug!(%error, "cannot send the heartbeats of attachments");
                 if !error.is_transient() {

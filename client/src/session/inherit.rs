@@ -16,12 +16,12 @@ use futures::{
 };
 use tidewater_proto::{
     entry::Payload,
-    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SECTOR_BYTES},
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
     inherited::{BlockSet, copy_blocks},
     meta_client::MetaError,
     peer::{Action as Ask, Reply},
     rpc,
-    snapshot::{BLOCK_USAGE, INHERITED, LIVE, PARENT, UNPLACED, USAGE, Usage, id_at},
+    snapshot::{BLOCK_USAGE, INHERITED, LIVE, PARENT, UNPLACED, Usage, id_at},
 };
 use tokio::time::{Instant, sleep};
 
@@ -70,7 +70,8 @@ pub(super) struct Parent<D: Dial> {
     is_alone: bool,
 }
 
-/// Whether a server refused a request as invalid, as it does with the requests that it predates.
+/// Whether a server refused a request as invalid. A restarted 0.4.0 shard acts as feature level 0 until its first
+/// heartbeat, and refuses the requests of higher levels meanwhile.
 fn is_unsupported<T>(result: &Result<T, BlockError>) -> bool {
     result.as_ref().is_err_and(|error| error.kind == Kind::Refused)
 }
@@ -189,7 +190,7 @@ impl<D: Dial> Layer<D> {
         released
     }
 
-    /// Below feature level 2 the ancestors have attachments. A leftover one only delays the deletion of its volume.
+    /// Ends the sessions of the ancestors. The clone's attachment covers them, so this makes no call to the leader.
     async fn detach_ancestors(&self) {
         let mut next = self.parent.as_deref();
         while let Some(Parent { layer: Self { session, parent }, .. }) = next {
@@ -275,7 +276,7 @@ impl<D: Dial> Layer<D> {
     }
 
     /// Asks for a lease and the inherited blocks of `part`. Returns `None` if another read is doing so, or if the
-    /// cluster is below feature level 4.
+    /// primary [refuses the request](is_unsupported).
     async fn ask_inherited(
         &self,
         cache: &RefCell<InheritedCache>,
@@ -547,7 +548,7 @@ impl<D: Dial> Layer<D> {
         })
     }
 
-    /// Marks the chunks that inherit data. With an older server, this includes those that the clone has replaced.
+    /// Marks the chunks that inherit data.
     async fn inherited_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
         let parent = self.parent_extents(part).await?.unwrap_or_default();
         let snapshot = id_at(self.snapshot(), part.segment);
@@ -555,11 +556,8 @@ impl<D: Dial> Layer<D> {
             return Ok(parent);
         }
         let ask = Ask::MapSnapshot { snapshot, since: Some(PARENT), extent: part.extent };
-        let own = self.runs(part, ask).await;
-        if is_unsupported(&own) {
-            return Ok(parent);
-        }
-        Ok(combine(&own?, &parent, |is_own, has_data| has_data && !is_own))
+        let own = self.runs(part, ask).await?;
+        Ok(combine(&own, &parent, |is_own, has_data| has_data && !is_own))
     }
 
     pub(super) async fn layered_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
@@ -600,32 +598,18 @@ impl<D: Dial> Layer<D> {
         Ok(marked_blocks(self.offset_of(part), &self.map_part(part, of, since).await?))
     }
 
-    /// Asks a segment's primary for its usage, in blocks. Returns `None` if the server is too old to report it, or if its
-    /// snapshots are not exactly those among `snapshots` that include the segment.
+    /// Asks a segment's primary for its usage, in blocks. Returns `None` if its snapshots are not exactly those
+    /// among `snapshots` that include the segment.
     pub(crate) async fn segment_usage(
         &self,
         segment: u32,
         snapshots: &[rpc::Snapshot],
     ) -> Result<Option<Usage>, BlockError> {
         let part = self.part_at(u64::from(segment) * self.router().segment_bytes, BLOCK_BYTES);
-        let ask = |snapshot| {
-            let ask = Ask::ReadSnapshot { snapshot, extent: part.extent };
-            self.router().run_part(segment, Some(part.extent), ask)
-        };
-        let mut done = ask(BLOCK_USAGE).await;
-        let mut unit = 1;
-        if is_unsupported(&done) {
-            done = ask(USAGE).await;
-            unit = CHUNK_BLOCKS as u32;
-        }
-        if is_unsupported(&done) {
-            return Ok(None);
-        }
-        let PartDone::Reply(Reply::Data(block)) = done? else { return Ok(None) };
-        let mut usage = Usage::decode(&block.data).ok_or_else(|| self.unexpected_reply(part))?;
-        for count in usage.exclusive.values_mut().chain([&mut usage.live, &mut usage.held]) {
-            *count = count.saturating_mul(unit);
-        }
+        let ask = Ask::ReadSnapshot { snapshot: BLOCK_USAGE, extent: part.extent };
+        let done = self.router().run_part(segment, Some(part.extent), ask).await?;
+        let PartDone::Reply(Reply::Data(block)) = done else { return Ok(None) };
+        let usage = Usage::decode(&block.data).ok_or_else(|| self.unexpected_reply(part))?;
         let ids = snapshots.iter().map(|snapshot| id_at(Some(snapshot), segment));
         let is_same = ids.filter(|&id| id != UNPLACED).eq(usage.exclusive.keys().copied());
         Ok(is_same.then_some(usage))

@@ -25,9 +25,6 @@ use crate::{
     stats::VolumeStats,
 };
 
-/// The client of the meta nodes that a clone shares with its ancestors, and their configured addresses.
-type Meta<'a> = (&'a Rc<SharedMeta>, &'a [String]);
-
 impl LocalVolume {
     /// Attaches a volume over the real network. Must run in a `LocalSet` on a `current_thread` runtime.
     pub(crate) async fn open(
@@ -55,7 +52,7 @@ impl LocalVolume {
         let access = options.given_up.run_until_cancelled(access).await;
         options.access = access.unwrap_or(Ok(Access::Plain)).map_err(failed)?;
         let mut opened = Self::open_in(environment, volume, &options, stats).await?;
-        opened.open_ancestors((&meta, endpoints), volume, &options).await?;
+        opened.open_ancestors(&meta, volume, &options).await?;
         if let Some(file) = file {
             // No successor could resume an attachment whose key is not in the file.
             if !file.resumes()
@@ -80,7 +77,7 @@ impl LocalVolume {
     /// Ends the session if its volume is a clone whose ancestors cannot be opened.
     async fn open_ancestors(
         &mut self,
-        meta: Meta<'_>,
+        meta: &Rc<SharedMeta>,
         name: &str,
         options: &Open,
     ) -> Result<(), OpenError> {
@@ -106,33 +103,28 @@ impl LocalVolume {
 
     async fn open_parent(
         &self,
-        (meta, endpoints): Meta<'_>,
+        meta: &Rc<SharedMeta>,
         clone: &str,
         options: &Open,
         link: &rpc::Snapshot,
     ) -> Result<Self, OpenError> {
         let name = &link.volume;
-        let options = options.for_parent(clone, self.session.lock.volume, &link.name);
+        let options = options.for_parent(self.session.lock.volume, &link.name);
         let offload = Arc::clone(self.offload());
-        let environment = if self.session.attached.covers_ancestors {
-            let request =
-                rpc::AncestorRequest { session: self.session_id().0, volume: link.volume_id };
-            let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
-            let reports = Arc::clone(&self.router().reports);
-            Environment { reports, ..Environment::real(control, None, offload) }
-        } else {
-            Environment::real(Rc::<SharedMeta>::clone(meta), Some(endpoints.to_vec()), offload)
-        };
+        let request = rpc::AncestorRequest { session: self.session_id().0, volume: link.volume_id };
+        let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
+        let reports = Arc::clone(&self.router().reports);
+        let environment = Environment { reports, ..Environment::real(control, None, offload) };
         let mut parent = Self::open_in(environment, name, &options, Arc::default()).await?;
         if parent.snapshot().is_none_or(|own| (own.volume_id, own.id) != (link.volume_id, link.id))
         {
-            // The parent was renamed between the two attaches.
+            // Reading another snapshot than the clone's parent would return the wrong data.
             drop(parent.detach().await);
             let volume = clone.to_owned();
             let what = "the clone's parent";
             return Err(OpenError::Malformed { volume, what });
         }
-        parent.open_ancestors((meta, endpoints), name, &options).await?;
+        parent.open_ancestors(meta, name, &options).await?;
         Ok(parent)
     }
 }

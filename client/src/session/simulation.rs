@@ -14,6 +14,7 @@ use futures::{
 use rand::{SeedableRng as _, rngs::SmallRng};
 use tidewater_proto::{
     entry::Payload,
+    feature_level::SUPPORTED,
     frame::Frame,
     ids::{SessionId, Token},
     link::LinkError,
@@ -155,7 +156,11 @@ macro_rules! calls {
 impl Control for Adapter {
     fn status(&self) -> Answer<'_, rpc::StatusReply> {
         let cluster = self.cluster.to_owned();
-        Box::pin(ready(Ok(rpc::StatusReply { cluster, ..Default::default() })))
+        Box::pin(ready(Ok(rpc::StatusReply {
+            cluster,
+            feature_level: SUPPORTED,
+            ..Default::default()
+        })))
     }
 
     calls! {

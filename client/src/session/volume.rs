@@ -403,7 +403,7 @@ impl<D: Dial> LocalVolume<D> {
             match self.send_change(part, zero(part)).await? {
                 PartDone::Reply(Reply::Done(at)) => return self.acknowledged(part, at, fua).await,
                 PartDone::Hole => return Ok(()),
-                // Below feature level 2, each chunk must be copied up first.
+                // A restarted 0.4.0 shard needs each chunk copied up first, until its first heartbeat.
                 PartDone::Reply(Reply::Inherited) => {}
                 PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
             }

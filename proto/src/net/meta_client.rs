@@ -22,7 +22,6 @@ use self::{
     nodes::{Miss, Nodes, Route},
 };
 use crate::{
-    feature_level::RELEASE_0_4,
     rpc::{self, meta_client::MetaClient as Grpc},
     tls::{self, Credentials, Subscriber, Subscription, grpc::HandshakeError},
 };
@@ -205,15 +204,7 @@ impl MetaClient {
         let ask = |mut meta: Grpc<Channel>| async move { meta.status(rpc::StatusRequest {}).await };
         let status = self.call(timeouts, ask).await.ok()?;
         if status.leader.is_some() {
-            let mut nodes = self.nodes();
-            let members = status.nodes.iter().map(|node| node.address.clone());
-            // These releases announce nothing in their replies.
-            if status.supported_level < RELEASE_0_4 && membership::is_valid_id(&status.cluster) {
-                let address = nodes.route().address;
-                let leads = status.leader == Some(status.node);
-                nodes.answered(&address, &status.cluster, leads.then(|| members.clone().collect()));
-            }
-            nodes.learned(members);
+            self.nodes().learned(status.nodes.iter().map(|node| node.address.clone()));
         }
         Some(status)
     }
@@ -485,7 +476,11 @@ impl Retries<'_> {
         let is_sent = matches!(stage, Stage::Call { .. });
         // An outdated address must not hide why the configured ones have failed.
         let is_outdated = !is_sent && !client.nodes().is_configured(&route.address);
-        let previous = self.previous.take().filter(|_| is_outdated);
+        // Nor must a follower's redirect hide what blocks an upgrade.
+        let is_redirect = status.metadata().contains_key(LEADER_KEY);
+        let previous = self.previous.take().filter(|previous| {
+            is_outdated || is_redirect && previous.reason == crate::reason::Reason::AwaitingRaise
+        });
         let is_rejected = HandshakeError::behind(&status).is_some();
         let mut error =
             previous.filter(|_| !is_rejected).unwrap_or_else(|| MetaError::from(&status));

@@ -81,13 +81,13 @@ pub enum Frame {
     Leases(Vec<Wire>),
     /// A block repair message between replicas of a segment.
     Mend(RepairMessage),
-    /// A step in the compressed or deduplicated transfer of a chunk. Requires feature level 1.
+    /// A step in the compressed or deduplicated transfer of a chunk.
     Stream(Box<rpc::StreamBody>),
-    /// A migration verification message between replicas of a segment. Requires feature level 1.
+    /// A migration verification message between replicas of a segment.
     Verify(Box<rpc::VerifyBody>),
-    /// A primary's chunk heat, for the segment's other replicas. Requires feature level 1.
+    /// A primary's chunk heat, for the segment's other replicas.
     Heat(Box<rpc::HeatBody>),
-    /// A request or reply about a fragment of erasure-coded data, and its block data. Requires feature level 1.
+    /// A request or reply about a fragment of erasure-coded data, and its block data.
     Fragment(Box<rpc::FragmentBody>, bytes::Bytes),
 }
 

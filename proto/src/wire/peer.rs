@@ -203,7 +203,7 @@ impl Room {
     pub const NONE: Self = Self(0);
     /// No limit.
     pub const ANY: Self = Self(u32::MAX);
-    /// One new chunk, and only for a request marked with [`USES_RESERVE`]. Needs feature level 3.
+    /// One new chunk, and only for a request marked with [`USES_RESERVE`].
     pub const RESERVE: Self = Self(u32::MAX - 1);
 
     /// Whether ordinary writes to new chunks are refused.
@@ -213,11 +213,11 @@ impl Room {
     }
 }
 
-/// The bit of a client's request number that lets a write use the metadata reserve. Older servers just echo it.
+/// The bit of a client's request number that lets a write use the metadata reserve.
 pub const USES_RESERVE: u64 = 1 << 31;
 
 /// The id of a reply that answers no request. The server sends it while a saturated link keeps it from reading the
-/// client's connection. Older clients take it as a sign of life.
+/// client's connection.
 pub const HELD_NOTICE: u64 = u64::MAX;
 
 impl<P> ToPrimary<P> {

@@ -38,7 +38,7 @@ impl TlsFile {
         Self { dir: flags.dir.or(self.dir), mode: flags.mode.or(self.mode) }
     }
 
-    /// Whether the table can be left out of a file, which the first release can then read.
+    /// Whether the table has no settings, and can be left out of a file.
     pub fn is_unset(&self) -> bool {
         *self == Self::default()
     }

@@ -110,6 +110,9 @@ impl From<MetaError> for Failure {
         };
         let failure = Self::new(code, error.to_string());
         match error.code {
+            MetaCode::Unreachable if error.reason == Reason::AwaitingRaise => {
+                failure.hint("retry shortly; `tidewater health` names any process that blocks the upgrade")
+            }
             MetaCode::Unreachable => failure.hint(
                 "check --endpoint (or TIDEWATER_ENDPOINT) and that a majority of meta nodes is running",
             ),

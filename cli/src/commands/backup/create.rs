@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidewater_backup::{
     self as backup, Access, Backup, Base, History, Lock, PolicyMark, Source, Watcher,
 };
-use tidewater_client::{Cluster, MetaCode, Open, rpc};
+use tidewater_client::{Cluster, Open, rpc};
 
 use super::{Destination, Location, view::BackupView, watcher};
 use crate::{
@@ -49,10 +49,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for volume in &sources.volumes {
         let request =
             rpc::ListProtectionRequest { prefix: volume.name.clone(), after: String::new() };
-        match cluster.list_protection(request).await {
-            Err(error) if error.code == MetaCode::Unsupported => {}
-            page => records.extend(page?.volumes.into_iter().find(|row| row.id == volume.id)),
-        }
+        let page = cluster.list_protection(request).await?;
+        records.extend(page.volumes.into_iter().find(|row| row.id == volume.id));
     }
     destination.learn(&records);
     let repository = destination.open(&args.location).await?;

@@ -61,17 +61,6 @@ pub(in crate::commands) async fn protection(
     }
 }
 
-/// Reports to the cluster, unless its leader predates such reports.
-pub(in crate::commands) async fn report(
-    cluster: &Cluster,
-    report: rpc::ScheduleReport,
-) -> Result<(), Failure> {
-    match cluster.report_schedule(report).await {
-        Err(error) if error.code != MetaCode::Unsupported => Err(error.into()),
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
 /// Reports a complete backup to the cluster. The backup is usable regardless, so a failure is only a warning.
 pub(in crate::commands) async fn record(
     cluster: &Cluster,
@@ -88,9 +77,7 @@ pub(in crate::commands) async fn record(
         location: location.to_owned(),
         repository: repository.to_owned(),
     };
-    if let Err(error) = cluster.record_backup(request).await
-        && error.code != MetaCode::Unsupported
-    {
+    if let Err(error) = cluster.record_backup(request).await {
         eprintln!("warning: the backup is complete, but the cluster has not recorded it: {error}");
     }
 }

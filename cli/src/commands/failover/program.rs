@@ -118,7 +118,7 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
     if file.volumes.is_empty() {
         let name = lease_volume(&file.name);
         let servers = context.cluster.list_servers(rpc::Empty {}).await?.servers.len();
-        let replicas = (servers as u32).clamp(1, context.cluster.default_replicas().await?);
+        let replicas = context.cluster.default_replicas().await?.min(servers as u32).max(1);
         let volume = rpc::CreateVolumeRequest {
             name: name.clone(),
             size_bytes: 1 << 20,
@@ -155,13 +155,11 @@ async fn get(context: &Context, name: &str) -> Result<rpc::SupervisedProgram, Fa
         .ok_or_else(|| Failure::new(Code::Usage, "the program name is empty"))
 }
 
-/// All supervised programs. A cluster that runs an older release has none.
+/// All supervised programs.
 pub(crate) async fn list(context: &Context) -> Result<Vec<SupervisedView>, Failure> {
-    match context.cluster.list_supervised_programs(rpc::SupervisedProgramsRequest::default()).await
-    {
-        Err(error) if error.code == MetaCode::Unsupported => Ok(Vec::new()),
-        listed => Ok(listed?.programs.iter().map(SupervisedView::from).collect()),
-    }
+    let request = rpc::SupervisedProgramsRequest::default();
+    let listed = context.cluster.list_supervised_programs(request).await?;
+    Ok(listed.programs.iter().map(SupervisedView::from).collect())
 }
 
 async fn relocate(

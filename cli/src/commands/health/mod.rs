@@ -6,7 +6,6 @@ pub(super) mod volumes;
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use tidewater_client::MetaCode;
 use tidewater_meta::findings::Finding;
 use tidewater_proto::{rpc, units::counted};
 
@@ -46,7 +45,7 @@ impl FindingRow {
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
-    let groups = match check(context, &status).await {
+    let groups = match context.cluster.get_health(rpc::Empty {}).await.map_err(Failure::from) {
         Ok(report) => report.groups,
         // The check needs a quorum, whereas `status` may still name a leader that has lost it.
         Err(failure) if matches!(failure.code, Code::Unreachable | Code::TimedOut) => {
@@ -71,19 +70,6 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     match groups.iter().map(|group| group.total).sum::<u64>() {
         0 => Ok(()),
         total => Err(Failure::new(Code::Unhealthy, counted(total, "finding"))),
-    }
-}
-
-/// Asks the leader for its findings.
-pub(crate) async fn check(
-    context: &Context,
-    status: &rpc::StatusReply,
-) -> Result<rpc::HealthReport, Failure> {
-    match context.cluster.get_health(rpc::Empty {}).await {
-        Err(error) if error.code == MetaCode::Unsupported => {
-            fallback::with_older_leader(context, status).await
-        }
-        report => Ok(report?),
     }
 }
 
@@ -119,7 +105,7 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<FindingRow> {
             omitted,
             hosts: BTreeSet::new(),
         };
-        // A leader of an earlier release sends no summaries.
+        // A table has one row per volume, and the other formats have one per finding.
         let mut listed: Vec<_> = if format == Format::Table && !group.summaries.is_empty() {
             group
                 .summaries

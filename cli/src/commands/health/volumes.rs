@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::Serialize;
-use tidewater_client::MetaCode;
 use tidewater_proto::rpc;
 
 use super::{FindingRow, rows};
@@ -19,7 +18,7 @@ use crate::{
     units::Span,
 };
 
-/// A volume with its health. The added fields are null if the leader is of an earlier release.
+/// A volume with its health. The added fields are null if the volume was deleted between the two calls.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct View<'a> {
@@ -97,10 +96,8 @@ impl fmt::Display for StandbyStatus {
 /// The health of one volume, or with an empty name of all, by id.
 async fn fetch(context: &Context, name: &str) -> Result<BTreeMap<u64, rpc::VolumeHealth>, Failure> {
     let request = rpc::ListVolumeHealthRequest { volume: name.to_owned() };
-    match context.cluster.list_volume_health(request).await {
-        Err(error) if error.code == MetaCode::Unsupported => Ok(BTreeMap::new()),
-        reply => Ok(reply?.volumes.into_iter().map(|volume| (volume.id, volume)).collect()),
-    }
+    let volumes = context.cluster.list_volume_health(request).await?.volumes;
+    Ok(volumes.into_iter().map(|volume| (volume.id, volume)).collect())
 }
 
 pub(in crate::commands) async fn list(context: &Context) -> Result<(), Failure> {

@@ -6,11 +6,11 @@ use std::{
     str::FromStr,
 };
 
-use tidewater_client::{Cluster, MetaCode, MetaError};
+use tidewater_client::{Cluster, MetaError};
 use tidewater_proto::rpc;
 
 use crate::{
-    commands::{Context, node},
+    commands::Context,
     failure::{Code, Failure},
     output::Format,
 };
@@ -148,18 +148,7 @@ impl HostNames {
     }
 
     async fn fetch(cluster: &Cluster, request: rpc::HostNamesRequest) -> Result<Self, MetaError> {
-        match cluster.get_host_names(request).await {
-            // An earlier release knows only the hosts of chunkservers, and only its leader lists them.
-            Err(error) if error.code == MetaCode::Unsupported && !request.allows_stale => {
-                let servers = cluster.list_servers(rpc::Empty {}).await?.servers;
-                let label = |own: rpc::Server| {
-                    Some((format!("s{}", node::id_of(&own)), own.topology?.host))
-                };
-                let current = servers.into_iter().filter_map(label).collect();
-                Ok(Self(rpc::HostNames { current, ..Default::default() }))
-            }
-            reply => reply.map(Self),
-        }
+        cluster.get_host_names(request).await.map(Self)
     }
 
     /// Includes the processes that have left the cluster.

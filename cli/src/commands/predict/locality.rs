@@ -26,7 +26,7 @@ pub(crate) struct LocalityView {
 
 impl LocalityView {
     /// Returns `None` for a volume that is not in use. A refusal is no error either: a program's certificate may not
-    /// ask the planner, and the leader may be of an earlier release.
+    /// ask the planner.
     pub(crate) async fn fetch(context: &Context, volume: &str) -> Option<Self> {
         let request = rpc::GetVolumeRequest { name: volume.to_owned() };
         let found = context.cluster.get_locality(request).await.ok()?;

@@ -170,8 +170,8 @@ async fn select(
             tracing::warn!(prefix, "no volume has this prefix yet, or the certificate grants none");
         }
         let report = schedule.report(prefix, is_first && !lacks_repository || replaced.is_some());
-        if let Err(failure) = tracking::report(cluster, report).await {
-            warn(&format!("record the schedule of {prefix:?}"), &failure);
+        if let Err(error) = cluster.report_schedule(report).await {
+            warn(&format!("record the schedule of {prefix:?}"), &error.into());
         }
     }
     let mut intervals = BTreeMap::new();
@@ -188,7 +188,6 @@ async fn select(
         let action = format!("set the backup interval of volume {volume:?}");
         if let Err(error) =
             cluster.expect_backups(rpc::ExpectBackupsRequest { volume, every_ms }).await
-            && error.code != MetaCode::Unsupported
         {
             warn(&action, &error.into());
         }
@@ -308,7 +307,7 @@ async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, F
         if let Some(row) =
             volumes.into_iter().find(|row| row.id == volume.id && row.standby.is_none())
         {
-            // Below feature level 4, the cluster has one record for all locations.
+            // A backup from before feature level 4 is recorded without its location.
             let own = schedule.destination.borrow().record(&row).and_then(|own| own.last.clone());
             let last = own.or_else(|| row.backup?.last);
             members.push(Member { volume, snapshots, inherited, last, now_ms });

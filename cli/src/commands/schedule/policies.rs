@@ -100,10 +100,7 @@ pub(super) async fn served(schedule: &Schedule) -> Result<Vec<rpc::ProtectionPol
     }
     let address = without_parent_steps(&schedule.args.location.address()?);
     let mut policies =
-        match schedule.cluster.list_policies(rpc::ListPoliciesRequest::default()).await {
-            Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
-            listed => listed?.policies,
-        };
+        schedule.cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
     policies.retain(|policy| repository_of(policy) == address);
     Ok(policies)
 }

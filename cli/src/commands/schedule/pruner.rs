@@ -189,7 +189,8 @@ async fn expired(
     Ok(removed)
 }
 
-/// Precedes a backup that earlier releases would prune. Until the upgrade is finalized, those may still have to run.
+/// Locks out the prunes of earlier releases, which would delete the backups that a schedule keeps. It waits for feature
+/// level 6, because 0.4.0 may have to prune until the upgrade is finalized.
 pub(super) async fn fence_older_pruners(
     cluster: &Cluster,
     repository: &Repository,

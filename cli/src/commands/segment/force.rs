@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_meta::findings::Finding;
 use tidewater_proto::{
-    meta_client::{MetaCode, MetaError},
+    meta_client::MetaError,
     rpc::{self, ForceAction},
 };
 
@@ -134,10 +134,7 @@ async fn force_one(
     selection: rpc::PlanForceRequest,
     index: u32,
 ) -> Result<(), Failure> {
-    let planned = match plan(context, selection).await {
-        Err(error) if error.code == MetaCode::Unsupported && !args.dry_run => None,
-        planned => planned?.pop(),
-    };
+    let planned = plan(context, selection).await?.pop();
     if let Some(planned) = planned.as_ref().filter(|_| args.dry_run) {
         context.output.one(&OneView(planned))?;
         return check_refusals(std::slice::from_ref(planned));
@@ -158,22 +155,7 @@ async fn force_one(
     args.confirmation.confirm(&format!("{change} {loss}"), name)?;
 
     let request = request(args, vec![rpc::ForceOrder { volume, index, keep_server }]);
-    let outcome = match context.cluster.force_segments(request.clone()).await {
-        Err(error) if error.code == MetaCode::Unsupported => {
-            let rpc::ForceSegmentsRequest { actor, reason, damaged, .. } = request;
-            let request =
-                rpc::ForceSegmentRequest { volume, index, keep_server, actor, reason, damaged };
-            rpc::ForceOutcome {
-                segment: Some(context.cluster.force_segment(request).await?),
-                volume_name: name.to_owned(),
-                action: ForceAction::Keep.into(),
-                keep_server,
-                keeps_all_writes: false,
-                detail: "the meta leader runs a release that does not report the loss".to_owned(),
-            }
-        }
-        reply => reply?.segments.pop().unwrap_or_default(),
-    };
+    let outcome = context.cluster.force_segments(request).await?.segments.pop().unwrap_or_default();
     context.output.one(&OneView(&ForcedView::from(outcome).after(planned.as_ref())))
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use tidewater_client::{
-    Cluster, MetaCode,
+    Cluster,
     rpc::{self, StandbyProblemKind as Kind, StandbyState},
 };
 use tidewater_proto::units::counted;
@@ -68,10 +68,7 @@ impl Args {
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
-    let mut problems = match cluster.list_standby_problems(rpc::Empty {}).await {
-        Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
-        reply => reply?.problems,
-    };
+    let mut problems = cluster.list_standby_problems(rpc::Empty {}).await?.problems;
     if let Some(mut comparison) = Comparison::open(&args.location).await? {
         let scope = args.scope();
         problems = if args.dry_run {

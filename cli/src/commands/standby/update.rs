@@ -16,7 +16,7 @@ use super::{
 use crate::{
     commands::{
         Context,
-        backup::{Location, tracking, watcher},
+        backup::{Location, watcher},
     },
     failure::{Code, Failure},
     interrupt,
@@ -135,7 +135,8 @@ pub(crate) async fn report(
         .retain(|problem| problem.volume.is_empty() || problem.volume.starts_with(&report.prefix));
     problems.sort_by_key(|problem| problem.kind() != Kind::Superseded);
     problems.truncate(PROBLEMS_MAX);
-    tracking::report(cluster, rpc::ScheduleReport { follows: true, problems, ..report }).await
+    cluster.report_schedule(rpc::ScheduleReport { follows: true, problems, ..report }).await?;
+    Ok(())
 }
 
 /// Prints all but the first failure, which becomes the command's error.

@@ -1,7 +1,6 @@
 //! Adds a program's load, resource use and affinity score to `tidewater program show`.
 
 use serde::Serialize;
-use tidewater_client::MetaCode;
 use tidewater_proto::rpc;
 
 use super::top::LoadView;
@@ -33,10 +32,7 @@ impl<T: Item> Item for Profiled<T> {
 
 /// Prints `program` with its present load. A table shows the load as a second block.
 pub(crate) async fn show<T: Item>(context: &Context, program: T) -> Result<(), Failure> {
-    let programs = match context.cluster.get_load(rpc::LoadRequest::default()).await {
-        Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
-        reply => reply?.programs,
-    };
+    let programs = context.cluster.get_load(rpc::LoadRequest::default()).await?.programs;
     let row = programs.into_iter().find(|row| row.name == program.name()).unwrap_or_default();
     if context.output.format == Format::Table {
         context.output.one(&program)?;

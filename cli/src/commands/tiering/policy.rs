@@ -2,12 +2,12 @@
 
 use clap::{ArgGroup, Subcommand};
 use serde::Serialize;
-use tidewater_proto::{feature_level::RELEASE_0_2, rpc};
+use tidewater_proto::rpc;
 
 use super::{TierArg, tier_name};
 use crate::{
     commands::{Context, segment::actor},
-    failure::{Code, Failure},
+    failure::Failure,
     output::{Sizes, item},
     units::{ByteSize, Span},
 };
@@ -72,13 +72,6 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Clear(scope) => (scope, None),
         Verb::Set(args) => {
-            // An older leader would drop the flag, and store the rest of the policy.
-            if args.no_prediction
-                && context.cluster.get_upgrade_status(rpc::Empty {}).await?.level < RELEASE_0_2
-            {
-                return Err(Failure::new(Code::Conflict, "--no-prediction needs feature level 3")
-                    .hint("upgrade every server, then run `tidewater cluster upgrade finalize`"));
-            }
             let millis = |span: Span| span.0.as_millis().try_into().unwrap_or(u64::MAX);
             let policy = rpc::TierPolicy {
                 pin: TierArg::or_unspecified(args.pin).into(),

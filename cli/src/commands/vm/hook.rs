@@ -258,7 +258,7 @@ async fn apply_all(cluster: &Cluster, step: Step, volumes: &BTreeSet<&str>) -> R
 
 /// Returns whether this call announced a handover.
 async fn apply(cluster: &Cluster, step: Step, volume: &str) -> Result<bool, MetaError> {
-    // Guests with shared volumes must also migrate below the feature level of handovers.
+    // Only an exclusive holder has a lock to hand over.
     let found = cluster.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
     if !found.attachments.iter().any(|holder| holder.mode() == rpc::AttachMode::Exclusive) {
         return Ok(false);

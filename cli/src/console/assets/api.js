@@ -3,9 +3,6 @@
 /** The console's server or the cluster did not answer. */
 export class Disconnected extends Error {}
 
-/** The cluster runs an earlier release, which lacks the view. */
-export class Unsupported extends Error {}
-
 /** The request needs a login. */
 export class Forbidden extends Error {}
 
@@ -63,7 +60,6 @@ export async function get(view, parameters = {}) {
   const headers = { "x-tidewater-login": token.get() ?? "" };
   const { response, body } = await send(`${view}?${queryString(parameters)}`, { headers });
   if (response.ok) return body;
-  if (response.status === 501) throw new Unsupported("the meta nodes run an earlier release; upgrade them to see this");
   // A view only reads, so the warning about a timed-out change does not apply.
   const message = body.error.message.replace("; the request may still take effect", "");
   throw response.status === 503 ? new Disconnected(message) : new Error(message);

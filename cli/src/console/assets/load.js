@@ -95,16 +95,10 @@ export function loadCharts({ value: history, error }, fromMs, toMs, extras) {
 }
 
 /** @type {(summary: Summary, scope: string, name: string | undefined, extras: Extras) => HTMLElement} */
-export function loadPanel({ timeMs, intervalMs, isPartial }, scope, name, extras) {
-  if (!intervalMs && !isPartial) {
-    return panel(
-      "Load",
-      undefined,
-      empty("Telemetry is off, or the cluster's upgrade is not finalized, so load is unknown."),
-    );
-  }
+export function loadPanel({ timeMs, intervalMs }, scope, name, extras) {
+  if (!intervalMs) return panel("Load", undefined, empty("Telemetry is off, so load is unknown."));
   if (RANGES.has(setting("range"))) lastRange = setting("range");
-  const range = lastRange || (intervalMs && intervalMs < 5000 ? "5m" : "15m");
+  const range = lastRange || (intervalMs < 5000 ? "5m" : "15m");
   const rangeMs = (RANGES.get(range) ?? 0) * MINUTE;
   const history = read("load", { scope, name, rangeMs, stepMs: stepFor(rangeMs, intervalMs) }, `${route().path} load`);
   const options = [...RANGES.keys()].map((text) => ({

@@ -1,8 +1,7 @@
 // Keeps the answers that the open page uses, and polls only those. Pages read them without waiting, so a slow or
 // failing view affects only its own panel.
 
-import { Disconnected, get, queryString, Unsupported } from "./api.js";
-import { FALLBACKS } from "./fallback.js";
+import { Disconnected, get, queryString } from "./api.js";
 
 /** @typedef {Reading<any> & { view: keyof Views, parameters: Query, key: string, pending?: boolean }} Entry */
 
@@ -20,11 +19,7 @@ async function update(entry) {
   if (entry.pending || (entry.view === "actions" && entry.value)) return;
   entry.pending = true;
   try {
-    entry.value = await get(entry.view, entry.parameters).catch((error) => {
-      const fallback = error instanceof Unsupported && FALLBACKS[entry.view];
-      if (fallback) return /** @type {Promise<any>} */ (fallback(entry.parameters));
-      throw error;
-    });
+    entry.value = await get(entry.view, entry.parameters);
     entry.error = undefined;
     entry.receivedMs = Date.now();
   } catch (error) {

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use tidewater_client::Cluster;
 use tidewater_proto::rpc::{self, LimitSetting};
 
-use super::Error;
+use crate::failure::Failure;
 use crate::units::{ByteSize, Span};
 
 /// All policies, or those that cover `volume`.
-pub(super) async fn policies(cluster: &Cluster, volume: Option<String>) -> Result<Value, Error> {
+pub(super) async fn policies(cluster: &Cluster, volume: Option<String>) -> Result<Value, Failure> {
     let request = rpc::ListPoliciesRequest { volume: volume.unwrap_or_default() };
     let rows = cluster.list_policies(request).await?.policies.into_iter().map(|policy| {
         json!({

@@ -4,8 +4,11 @@ use serde_json::{Value, json};
 use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
-use super::{Error, Parameters, findings, forms, load};
-use crate::commands::{Context, predict::LocalityView, volume::document};
+use super::{Parameters, findings, forms, load};
+use crate::{
+    commands::{Context, predict::LocalityView, volume::document},
+    failure::Failure,
+};
 
 fn request(parameters: &Parameters) -> rpc::PageRequest {
     let Parameters { descending, offset, limit, .. } = *parameters;
@@ -64,14 +67,14 @@ fn volume_row(row: &rpc::VolumeSummary) -> Value {
     })
 }
 
-pub(super) async fn volumes(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+pub(super) async fn volumes(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Failure> {
     let Parameters { unhealthy, server, .. } = *parameters;
     let request = rpc::SearchVolumesRequest { page: Some(request(parameters)), unhealthy, server };
     let reply = cluster.search_volumes(request).await?;
     Ok(page(reply.position, reply.volumes.iter().map(volume_row)))
 }
 
-pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Error> {
+pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Failure> {
     let request = rpc::GetVolumeRequest { name: name.clone() };
     let detail = context.cluster.get_volume_detail(request).await?;
     let volume = document(context, &name).await?;
@@ -103,7 +106,7 @@ pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Err
     }))
 }
 
-pub(super) async fn programs(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+pub(super) async fn programs(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Failure> {
     let reply = cluster.search_programs(request(parameters)).await?;
     let rows = reply.programs.iter().map(|row| {
         json!({
@@ -118,14 +121,12 @@ pub(super) async fn programs(cluster: &Cluster, parameters: &Parameters) -> Resu
     Ok(page(reply.position, rows))
 }
 
-pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Failure> {
     let subject = parameters.name.clone().unwrap_or_default();
     let request =
         rpc::SearchEventsRequest { page: Some(request(parameters)), subject, combine: true };
     let reply = cluster.search_events(request).await?;
     let rows = reply.events.iter().map(|event| {
-        // A leader of an earlier release sends no message.
-        let message = (!event.message.is_empty()).then_some(&event.message);
         json!({
             "timeMs": event.time_ms,
             "kind": event.kind,
@@ -133,7 +134,7 @@ pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result
             "actor": event.actor,
             "reason": event.reason,
             "detail": event.detail,
-            "message": message,
+            "message": event.message,
         })
     });
     Ok(page(reply.position, rows))

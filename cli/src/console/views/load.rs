@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidewater_client::{Cluster, MetaCode, Reason};
+use tidewater_client::Cluster;
 use tidewater_proto::{
     meta_client::RESPONSE_BYTES_MAX,
     rpc::{self, telemetry_client::TelemetryClient},
 };
 
-use super::{Error, Parameters};
+use super::Parameters;
+use crate::failure::Failure;
 
 const RANGE_DEFAULT_MS: u64 = 900_000;
 /// The JSON name of each series, and its metric without the scope.
@@ -54,7 +55,7 @@ pub(super) fn present(row: &rpc::LoadRow) -> Value {
 async fn select(
     cluster: &Cluster,
     parameters: &Parameters,
-) -> Result<(&'static str, HashMap<String, String>), Error> {
+) -> Result<(&'static str, HashMap<String, String>), Failure> {
     let (prefix, label, value) = match parameters.scope {
         Scope::Cluster => return Ok(("cluster", HashMap::new())),
         Scope::Server => ("server", "server", parameters.name()?),
@@ -69,13 +70,12 @@ async fn select(
 }
 
 /// Returns each series as pairs of a step's start and its mean. Steps without samples are left out.
-pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Failure> {
     let (prefix, labels) = select(cluster, parameters).await?;
     let range_ms = if parameters.range_ms == 0 { RANGE_DEFAULT_MS } else { parameters.range_ms };
     let mut document = json!({});
     for (name, metric) in SERIES {
-        let is_optional = metric == "throttled_ratio";
-        if is_optional && !matches!(parameters.scope, Scope::Volume) {
+        if metric == "throttled_ratio" && !matches!(parameters.scope, Scope::Volume) {
             continue;
         }
         let request = rpc::MetricsQuery {
@@ -91,17 +91,7 @@ pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Resul
                 .query_metrics(request)
                 .await
         });
-        let reply = match query.await {
-            // A leader of an earlier release records fewer metrics.
-            Err(mut error) if error.reason == Reason::UnknownMetric => {
-                if is_optional {
-                    continue;
-                }
-                error.code = MetaCode::Unsupported;
-                return Err(error.into());
-            }
-            reply => reply?,
-        };
+        let reply = query.await?;
         let series = reply.series.into_iter();
         let points: BTreeMap<_, _> =
             series.flat_map(|series| series.times_ms.into_iter().zip(series.values)).collect();

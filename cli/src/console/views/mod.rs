@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidewater_client::{MetaCode, MetaError};
 use tidewater_proto::rpc;
 
 use super::{actions::ACTIONS, api::FAST};
@@ -40,28 +39,6 @@ impl Parameters {
     fn name(&self) -> Result<String, Failure> {
         let missing = || Failure::new(Code::Usage, "this view needs the parameter `name`");
         self.name.clone().ok_or_else(missing)
-    }
-}
-
-pub(super) enum Error {
-    /// The leader is of an earlier release. The pages then use the views of CLI commands.
-    Unsupported(Failure),
-    Failed(Failure),
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
-}
-
-impl From<MetaError> for Error {
-    fn from(error: MetaError) -> Self {
-        if error.code == MetaCode::Unsupported {
-            Self::Unsupported(error.into())
-        } else {
-            Self::Failed(error.into())
-        }
     }
 }
 
@@ -114,7 +91,7 @@ impl View {
         self,
         context: &Context,
         parameters: &Parameters,
-    ) -> Result<Value, Error> {
+    ) -> Result<Value, Failure> {
         let cluster = &context.cluster;
         Ok(match self {
             Self::Summary => summary(&cluster.get_summary(rpc::Empty {}).await?),

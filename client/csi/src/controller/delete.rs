@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tidewater_client::{MetaCode, rpc};
+use tidewater_client::rpc;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -81,11 +81,8 @@ async fn hide(backend: &Backend, volume: &rpc::Volume) -> Result<(), Status> {
     let removed = backend.cluster.set_snapshot_schedule(none).await;
     removed.map_err(|error| of_meta(&format!("end the snapshot schedule of {name:?}"), &error))?;
     let none = rpc::AssignPolicyRequest { volume: name.clone(), policy: String::new() };
-    if let Err(error) = backend.cluster.assign_policy(none).await
-        && error.code != MetaCode::Unsupported
-    {
-        return Err(of_meta(&format!("remove {name:?} from its policy"), &error));
-    }
+    let removed = backend.cluster.assign_policy(none).await;
+    removed.map_err(|error| of_meta(&format!("remove {name:?} from its policy"), &error))?;
     backend.rename(name, &backend.names.deleted(volume)).await.map(drop)
 }
 

@@ -21,8 +21,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Access {
     caller: Caller,
-    /// `None` if the exports are not volumes, or the cluster withholds the names. Grants then match the configured
-    /// names.
+    /// `None` if the exports are not volumes. Grants then match the configured names.
     names: Option<VolumeNames>,
     /// Whether the meta nodes did not confirm the names in time.
     has_timed_out: bool,
@@ -40,7 +39,6 @@ impl Access {
             let refreshed = timeout(REFRESH_TIMEOUT, names.refresh(Duration::MAX)).await;
             access.has_timed_out = refreshed.is_err();
         }
-        access.names.take_if(|names| names.is_withheld());
         access
     }
 

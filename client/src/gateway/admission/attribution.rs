@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(3);
 /// How long a handshake waits so that its first requests already count for the virtual machine.
 const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Pause after a refusal, as below feature level 3.
+/// Pause after the leader has refused an attribution.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 
 /// The virtual machine behind one connection. It counts as connected until this is dropped.

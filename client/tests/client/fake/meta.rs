@@ -2,9 +2,12 @@
 
 use std::{pin::Pin, time::Duration};
 
-use tidewater_proto::rpc::{
-    self,
-    meta_server::{Meta, MetaServer},
+use tidewater_proto::{
+    feature_level::SUPPORTED,
+    rpc::{
+        self,
+        meta_server::{Meta, MetaServer},
+    },
 };
 use tokio::{net::TcpListener, task::spawn_local};
 use tokio_stream::{
@@ -124,7 +127,6 @@ meta! {
         list_programs(Empty) -> ListProgramsReply;
         remove_program(RemoveProgramRequest) -> Empty;
         move_primary(MovePrimaryRequest) -> Segment;
-        force_segment(ForceSegmentRequest) -> Segment;
         list_events(ListEventsRequest) -> ListEventsReply;
     }
 
@@ -155,7 +157,7 @@ meta! {
     ) -> Result<Response<rpc::StatusReply>, Status> {
         drop(self.called()?);
         let cluster = "fake".to_owned();
-        Ok(Response::new(rpc::StatusReply { cluster, ..rpc::StatusReply::default() }))
+        Ok(Response::new(rpc::StatusReply { cluster, feature_level: SUPPORTED, ..rpc::StatusReply::default() }))
     }
 
     async fn attach(

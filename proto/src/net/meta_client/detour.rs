@@ -85,7 +85,7 @@ pub(super) fn overtaken(
     {
         let mut nodes = lock(shared);
         nodes.mark_unreached(overtaken);
-        // A leader of an earlier release does not say that it leads.
+        // A reply that was not forwarded comes from the leader itself.
         if !reply.contains_key(FORWARDED_TO) {
             return nodes.go_direct(&winner.address);
         }

@@ -57,7 +57,7 @@ pub async fn probe(
     match tokio::time::timeout(PROBE_TIMEOUT, client.probe_meta(padded(links))).await {
         Ok(Ok(reply)) => Ok(reply.into_inner().links),
         Ok(Err(status)) if is_transport_failure(&status) => Err(fault_behind(&status)),
-        // A node of an earlier release refuses the call, which shows that the path works.
+        // A refusal also shows that the path works.
         Ok(Err(_)) => Ok(None),
         Err(_) => Err(MetaLinkFault::NoAnswer),
     }

@@ -33,7 +33,7 @@ pub(super) fn is_valid_id(cluster: &str) -> bool {
     cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Returns `None` for the reply of a release up to 0.3.0.
+/// Returns `None` if the reply names no cluster, or an invalid one.
 pub(super) fn cluster_of(reply: &MetadataMap) -> Option<&str> {
     reply.get(CLUSTER)?.to_str().ok().filter(|cluster| is_valid_id(cluster))
 }
@@ -54,7 +54,8 @@ pub fn refusal(cluster: &str) -> Status {
     status
 }
 
-/// Checks that a node belongs to `cluster`. Releases up to 0.3.0 ignore the user agent, and would serve any call.
+/// Checks that a node belongs to `cluster`. A learned address may now lead to an unrelated cluster of a release before
+/// 0.4.0, which ignores the user agent and would serve any call.
 pub(super) async fn confirm(channel: Channel, cluster: &str) -> Result<(), Status> {
     match MetaClient::new(channel).status(rpc::StatusRequest {}).await {
         Ok(reply) if reply.get_ref().cluster == cluster => Ok(()),

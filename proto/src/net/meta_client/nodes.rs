@@ -55,8 +55,8 @@ pub(super) struct Nodes {
     memory: Option<Arc<Memory>>,
     /// The version of the memory that `addresses` reflects.
     version: Option<u64>,
-    /// The cluster of each node that has just been checked, or named by a redirect. An earlier release's redirect does
-    /// not state the cluster.
+    /// The cluster of each node that has just been checked, or named by a redirect. It is `None` if the redirecting
+    /// node has joined no cluster.
     confirmed: BTreeMap<String, Option<String>>,
     pub(super) credentials: Option<Credentials>,
     /// The time of each node's latest unanswered attempt.
@@ -230,7 +230,7 @@ impl Nodes {
                 self.detour = Some(Detour::default());
                 return false;
             }
-            // A node redirects in spite of that request if it or the leader is of an earlier release.
+            // Follow the redirect if the leader is reachable, or if the node has declined to forward.
             if let Some(leader) = leader
                 && leader != failed.address
                 && self.select(leader)

@@ -135,7 +135,7 @@ impl Follower {
             if let Err(error) = &synced {
                 tracing::debug!(%error, "cannot fetch the cluster's revocation lists");
             }
-            // A cluster of an earlier release refuses the call, and has no lists.
+            // A refusal counts as an answer, because waiting would not change it.
             let is_answered = !synced.as_ref().is_err_and(MetaError::is_transient);
             if is_answered && !has_answer {
                 progress.send_modify(|progress| progress.has_answer = true);

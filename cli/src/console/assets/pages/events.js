@@ -9,13 +9,6 @@ import { heading, panel, toned } from "../widgets.js";
 /** Kinds of events that follow from a fault. */
 const FAULTS = /^(member-(lost|damaged)|primary-replaced|set-(forced|recovering)|server-slow)$/;
 
-/**
- * A leader of an earlier release sends only the stored fields.
- * @type {(row: AuditEvent) => string}
- */
-const sentenceOf = ({ message, subject, reason, detail }) =>
-  message ? withHosts(message) : [subject, reason, detail].filter(Boolean).join(": ");
-
 /** @type {(subject: string | undefined, options: { limit?: number, brief?: boolean }) => Content} */
 export const eventList = (subject, options) =>
   remoteList(
@@ -27,7 +20,7 @@ export const eventList = (subject, options) =>
       empty: "No events have been recorded.",
       columns: [
         { title: "Time", sort: "time", cell: (row) => time(row.timeMs) },
-        { title: "Event", style: "prose", cell: sentenceOf },
+        { title: "Event", style: "prose", cell: (row) => withHosts(row.message) },
         textColumn(
           "Kind",
           (row) => row.kind,

@@ -39,15 +39,12 @@ export function healthBadge({ health, code, replicas, replicasUp }) {
 }
 
 /** @type {(summary: Summary) => HTMLElement} */
-export function banner({ groups, servers, serversAlive, volumesError, volumesWarning, healthAgeMs = 0, isPartial }) {
-  const remarks = [
-    healthAgeMs >= AGE_SHOWN_MS && `Checked ${duration(healthAgeMs)} ago.`,
-    isPartial && "The meta nodes run an earlier release, so some data is missing.",
-  ];
+export function banner({ groups, servers, serversAlive, volumesError, volumesWarning, healthAgeMs }) {
+  const age = healthAgeMs >= AGE_SHOWN_MS && `Checked ${duration(healthAgeMs)} ago.`;
   /** @type {(tone: Tone, title: string, sentences: (string | false)[][], ...after: Content[]) => HTMLElement} */
   const shown = (tone, title, sentences, ...after) => {
     const joined = sentences.map((parts) => parts.filter(Boolean).join(", ")).filter(Boolean);
-    const text = [`${joined.join(". ")}.`, ...remarks].filter(Boolean).join(" ");
+    const text = [`${joined.join(". ")}.`, age].filter(Boolean).join(" ");
     return element("div", { class: `banner ${tone}` }, element("strong", {}, title), element("span", {}, text), after);
   };
   if (groups.length === 0) {
@@ -57,8 +54,8 @@ export function banner({ groups, servers, serversAlive, volumesError, volumesWar
   const isError = groups.some(({ severity }) => severity === "error");
   const impact = [
     serversAlive < servers && `${servers - serversAlive} of ${plural(servers, "server")} down`,
-    Boolean(volumesError) && `${plural(volumesError ?? 0, "volume")} with errors`,
-    Boolean(volumesWarning) && `${plural(volumesWarning ?? 0, "volume")} with warnings`,
+    volumesError > 0 && `${plural(volumesError, "volume")} with errors`,
+    volumesWarning > 0 && `${plural(volumesWarning, "volume")} with warnings`,
   ];
   const codes = [
     ...groups.slice(0, BANNER_CODES_MAX).map(({ code, total }) => (total > 1 ? `${code} ×${number(total)}` : code)),

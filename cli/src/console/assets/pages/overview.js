@@ -18,8 +18,8 @@ import { BRIEF_COLUMNS, createButton, createVolume } from "./volumes.js";
 const ROWS = 5;
 
 /** @type {(summary: Summary) => HTMLElement} */
-function totals({ servers, serversAlive, serverLoads, volumes, volumesError, volumesWarning, isPartial }) {
-  const affected = (volumesError ?? 0) + (volumesWarning ?? 0);
+function totals({ servers, serversAlive, serverLoads, volumes, volumesError, volumesWarning }) {
+  const affected = volumesError + volumesWarning;
   const state =
     affected > 0 ? toned(volumesError ? "bad" : "warning", `${number(affected)} with problems`) : "all healthy";
   const nodes = read("nodes").value?.items;
@@ -32,7 +32,7 @@ function totals({ servers, serversAlive, serverLoads, volumes, volumesError, vol
       `${serversAlive} of ${servers} up`,
       serversAlive < servers && toned("bad", `${plural(servers - serversAlive, "server")} down`),
     ),
-    Volumes: figure(number(volumes), volumes > 0 && !isPartial && state),
+    Volumes: figure(number(volumes), volumes > 0 && state),
     "Space used": figure(bytes(space?.usedBytes), space && `of ${bytes(space.capacityBytes)}, counting all replicas`),
     "Highest utilisation": figure(
       busiest ? percent(busiest.utilization) : MISSING,

@@ -46,8 +46,6 @@ function shareState({ alive, members, learners, fragments }) {
 
 /** @type {(detail: VolumeDetail) => Content} */
 function placement({ servers, volume }) {
-  if (!servers)
-    return empty("This release reports the placement only to the CLI.", command("volume map", [volume.name]));
   const list = localList(servers, {
     id: "replicas",
     order: "server",
@@ -272,7 +270,9 @@ export function volume(summary, name) {
     const marks = migrations.map(({ id, startedMs }) => ({ timeMs: startedMs, text: `migration ${id}` }));
     const scheduled = schedule
       ? `every ${duration(schedule.everyMs)}, keeping ${schedule.keep}`
-      : schedule === null && (read("policies", { name }).value?.items.length ? "by policy" : "no schedule");
+      : read("policies", { name }).value?.items.length
+        ? "by policy"
+        : "no schedule";
     return [
       heading(name, healthBadge(row), volumeButtons(detail)),
       tiles({

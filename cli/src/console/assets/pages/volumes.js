@@ -129,11 +129,11 @@ const quotaList = (quotas) =>
 /** @type {(summary: Summary) => Content} */
 export function volumes(summary) {
   const unhealthy = setting("show") === "unhealthy";
-  const affected = summary.isPartial ? "" : ` (${number((summary.volumesError ?? 0) + (summary.volumesWarning ?? 0))})`;
+  const affected = number(summary.volumesError + summary.volumesWarning);
   const filter = choices("Filter", [
     { text: "All", href: withSettings({ show: "", "volumes.page": "" }), chosen: !unhealthy },
     {
-      text: `With problems${affected}`,
+      text: `With problems (${affected})`,
       href: withSettings({ show: "unhealthy", "volumes.page": "" }),
       chosen: unhealthy,
     },

@@ -30,8 +30,8 @@ const REMOVED_MAX: usize = 512;
 pub(crate) struct ContentVersion {
     pub(crate) cluster: String,
     pub(crate) volume: u64,
-    /// Changes when the exclusive lock passes to another writer. Zero if the attachment is not exclusive, or the cluster
-    /// is below feature level 3. The meta protocol also calls it `tenure`.
+    /// Changes when the exclusive lock passes to another writer. Zero if the attachment is not exclusive.
+    /// The meta protocol also calls it `tenure`.
     #[serde(rename = "tenure")]
     pub(crate) lock_generation: u64,
     /// The attached snapshot's id, or zero for the live volume.
