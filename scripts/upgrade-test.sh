@@ -35,6 +35,13 @@ premature() {
     return 1
   fi
 }
+# refused_with TEXT COMMAND...
+refused_with() {
+  if "${@:2}" >"$work/refused.log" 2>&1 || ! grep -q "$1" "$work/refused.log"; then
+    echo "expected a refusal with \"$1\": ${*:2}: $(cat "$work/refused.log")" >&2
+    return 1
+  fi
+}
 is_led_by() {
   "$new" cluster transfer-leader "$1"
   [[ $("$new" cluster info -o json) = *"\"leader\": $1"* ]]
@@ -89,6 +96,7 @@ truncate -s 8M "$work/history.raw"
 "$old" volume create history --size 8MiB >/dev/null
 clone_io "$old" history history.raw 'write -P 9 0 8M'
 overwrite_after_snapshot released 1
+refused_with 'upgrade the meta nodes first' "$new" volume create early --size 1MiB
 
 for name in chunkserver-1 meta-1; do
   replace "$new" $name
@@ -104,7 +112,12 @@ for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
     retry is_led_by 2
     "$old" snapshot create v@mixed >/dev/null
     overwrite_after_snapshot mixed 2
-    migrate "$old" s1,s2,s3
+    migrate "$new" s1,s2,s3
+    # The leader's release decides which CLI can create a volume, whichever follower is asked first.
+    "$new" --endpoint "127.0.0.1:$((base_port + 3))" volume create mixed --size 1MiB >/dev/null
+    refused_with 'upgrade the client' "$old" volume create late --size 1MiB
+    retry is_led_by 3
+    "$old" --endpoint "127.0.0.1:$((base_port + 1))" volume resize mixed 2MiB >/dev/null
     retry states_agree
   fi
 done

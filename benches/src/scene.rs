@@ -10,10 +10,10 @@ use tidewater_client::gateway::VhostUserDirectory;
 use tidewater_launcher::{
     Cluster, ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, nbd_client::NbdClient,
 };
-use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
+use tidewater_proto::geometry::SEGMENT_BYTES;
 
 use crate::{
-    features::tidewater,
+    features::run_cli,
     fio::{Call, Device, Job},
     frontend::Frontend,
     library::Place,
@@ -125,7 +125,14 @@ impl Scene {
         }
         let mut cluster = Cluster::start(spec)?;
         let filled = if setup.is_clone { PARENT } else { VOLUME };
-        cluster.create_volume(filled, 2 * filled_bytes, REPLICAS, Durability::Sync)?;
+        // The cluster may run another release, whose leader accepts only its own management calls.
+        let cli = setup.binary.clone().map_or_else(tidewater_launcher::binary, Ok)?;
+        let (size, replicas) = ((2 * filled_bytes).to_string(), REPLICAS.to_string());
+        run_cli(
+            &cli,
+            &cluster,
+            &["volume", "create", filled, "--size", &size, "--replicas", &replicas],
+        )?;
         let mode = if setup.is_shared { ExportMode::Shared } else { ExportMode::Exclusive };
         let export = |volume| ExportSpec {
             mode,
@@ -138,8 +145,8 @@ impl Scene {
         if setup.is_clone {
             let snapshot = format!("{PARENT}@filled");
             scene.cluster.stop(gateway)?;
-            tidewater(&scene.cluster, &["snapshot", "create", &snapshot])?;
-            tidewater(&scene.cluster, &["snapshot", "clone", &snapshot, VOLUME])?;
+            run_cli(&cli, &scene.cluster, &["snapshot", "create", &snapshot])?;
+            run_cli(&cli, &scene.cluster, &["snapshot", "clone", &snapshot, VOLUME])?;
             scene.gateway = scene.cluster.add_gateway(&[export(VOLUME)])?;
         }
         Ok(scene)

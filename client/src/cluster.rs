@@ -18,7 +18,6 @@ mod jobs;
 mod join;
 mod keys;
 mod layout;
-mod limits;
 mod logins;
 mod maintenance;
 mod migration;
@@ -29,7 +28,6 @@ mod quota;
 mod revocations;
 mod rollback;
 pub(crate) mod round_trips;
-mod sizes;
 pub(crate) mod snapshot;
 mod space;
 pub(crate) mod standby;
@@ -37,6 +35,7 @@ mod telemetry;
 mod tiering;
 mod upgrade;
 pub(crate) mod volume_ref;
+mod volumes;
 
 use std::{env, fmt, sync::Arc, time::Duration};
 
@@ -222,14 +221,10 @@ calls! {
     list_servers(Empty) -> ListServersReply;
     /// Cordons, drains or uncordons a chunkserver.
     set_server(SetServerRequest) -> Empty;
-    /// Creates a volume.
-    create_volume(CreateVolumeRequest) -> Volume;
     /// Lists either the live volumes or those in the trash.
     list_volumes(ListVolumesRequest) -> ListVolumesReply;
     /// Returns a volume and its attachments.
     get_volume(GetVolumeRequest) -> Volume;
-    /// Grows a volume.
-    resize_volume(ResizeVolumeRequest) -> Volume;
     /// Registers a program or instances of it.
     register_program(RegisterProgramRequest) -> Program;
     /// Lists all registered programs.

@@ -57,7 +57,7 @@ reasons! {
     UnknownDecision = "unknown-decision",
     /// The history does not record this metric.
     UnknownMetric = "unknown-metric",
-    /// The meta node has no access rule for the method, which belongs to a later release.
+    /// The method belongs to another release than the meta node's.
     UnknownMethod = "unknown-method",
     /// The caller has no certificate, or its certificate does not allow the call.
     Denied = "denied",
@@ -126,6 +126,11 @@ mod tests {
     fn an_unknown_method_is_unsupported_and_other_denials_are_denied() {
         let unknown = received(Reason::UnknownMethod.attach_to(Status::permission_denied("new")));
         assert_eq!((unknown.code, unknown.is_denied()), (MetaCode::Unsupported, false));
+        assert!(unknown.message.ends_with("upgrade the meta nodes first"), "{unknown}");
+        assert_eq!(received(Status::unimplemented("")), unknown);
+        let removed =
+            received(Reason::UnknownMethod.attach_to(Status::failed_precondition("gone")));
+        assert_eq!((removed.code, removed.message.as_str()), (MetaCode::Unsupported, "gone"));
         for status in [Status::permission_denied("no"), Status::unauthenticated("no")] {
             let denied = received(status);
             assert_eq!((denied.code, denied.is_denied()), (MetaCode::Internal, true));

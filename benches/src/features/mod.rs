@@ -33,7 +33,7 @@ mod tls;
 mod vhost;
 mod witness;
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use anyhow::ensure;
 use tidewater_launcher::{Cluster, binary};
@@ -147,7 +147,16 @@ impl Feature {
 
 /// Runs a `tidewater` command against the cluster, and returns its output.
 pub(crate) fn tidewater(cluster: &Cluster, args: &[&str]) -> anyhow::Result<serde_json::Value> {
-    let mut command = Command::new(binary()?);
+    run_cli(&binary()?, cluster, args)
+}
+
+/// Like [`tidewater`], with the CLI of another release.
+pub(crate) fn run_cli(
+    binary: &Path,
+    cluster: &Cluster,
+    args: &[&str],
+) -> anyhow::Result<serde_json::Value> {
+    let mut command = Command::new(binary);
     command.args(args).args(["-o", "json", "--timeout", "1m", "--endpoint"]);
     let ran = command.arg(cluster.endpoints().join(",")).output()?;
     ensure!(ran.status.success(), "{args:?}: {}", String::from_utf8_lossy(&ran.stderr));

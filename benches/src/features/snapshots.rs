@@ -213,7 +213,8 @@ async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
     let cloned = async |name: String| {
         let volume = "image".to_owned();
         let snapshot = "s".to_owned();
-        let request = rpc::CloneSnapshotRequest { volume, snapshot, name: name.clone() };
+        let request =
+            rpc::CloneSnapshotRequest { volume, snapshot, name: name.clone(), size_bytes: None };
         cluster.control().clone_snapshot(request).await?;
         anyhow::Ok(cluster.control().volume(&name).open(Open::exclusive()).await?)
     };

@@ -183,13 +183,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             roll_back(context, &found, no_undo).await?;
             output.done()
         }
-        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size: Some(size) } => {
-            volume::check_size(size.0)?;
-            let request = rpc::SizedCloneRequest { volume, snapshot, name, size_bytes: size.0 };
-            volume::show(context, &cluster.create_sized_clone(request).await?)
-        }
-        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size: None } => {
-            let request = rpc::CloneSnapshotRequest { volume, snapshot, name };
+        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size } => {
+            let size_bytes = size.map(|size| size.0);
+            if let Some(size_bytes) = size_bytes {
+                volume::check_size(size_bytes)?;
+            }
+            let request = rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes };
             volume::show(context, &cluster.clone_snapshot(request).await?)
         }
         Verb::Schedule(verb) => schedule(context, verb).await,

@@ -361,14 +361,8 @@ async fn create(
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
     let mut changes = limits.changes();
     changes.retain(|change| change.value.is_some());
-    let volume = if let Some(secret) = key.secret()? {
-        context.cluster.create_encrypted_volume(request, changes, &secret).await?
-    } else if changes.is_empty() {
-        context.cluster.create_volume(request).await?
-    } else {
-        let request = rpc::CreateLimitedVolumeRequest { volume: Some(request), changes };
-        context.cluster.create_limited_volume(request).await?
-    };
+    let secret = key.secret()?;
+    let volume = context.cluster.create_volume_with(request, changes, secret.as_ref()).await?;
     warn_of_few_hosts(context, volume.replicas).await;
     limits.warn_of_idle_burst(&volume);
     show(context, &volume)?;
@@ -406,22 +400,20 @@ fn replica_places(servers: &[rpc::Server]) -> (usize, &'static str) {
 
 async fn resize(context: &Context, name: String, size: NewSize) -> Result<(), Failure> {
     check_size(size.bytes)?;
-    let resized = if size.is_relative {
+    let new_size = if size.is_relative {
         let request = rand::random::<u64>() | 1;
-        let request = rpc::GrowVolumeRequest { name, added_bytes: size.bytes, request };
-        match context.cluster.grow_volume(request).await {
-            Err(error) if error.is_transient() => {
-                let hint =
-                    "the volume may have grown; check its size before you repeat the command";
-                return Err(Failure::from(error).hint(hint));
-            }
-            answer => answer?,
-        }
+        rpc::resize_volume_request::Size::Growth(rpc::Growth { added_bytes: size.bytes, request })
     } else {
-        let request = rpc::ResizeVolumeRequest { name, size_bytes: size.bytes };
-        context.cluster.resize_volume(request).await?
+        rpc::resize_volume_request::Size::TotalBytes(size.bytes)
     };
-    show(context, &resized)
+    let request = rpc::ResizeVolumeRequest { name, size: Some(new_size) };
+    match context.cluster.resize_volume(request).await {
+        Err(error) if size.is_relative && error.is_transient() => {
+            let hint = "the volume may have grown; check its size before you repeat the command";
+            Err(Failure::from(error).hint(hint))
+        }
+        answer => show(context, &answer?),
+    }
 }
 
 async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failure> {

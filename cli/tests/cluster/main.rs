@@ -73,6 +73,7 @@ mod profile;
 mod proximity;
 mod proxmox;
 mod quota;
+mod raw_codec;
 mod raw_devices;
 mod read_prediction;
 mod readme;

@@ -7,6 +7,7 @@ mod level_3;
 mod level_4;
 mod level_5;
 mod older_peers;
+mod removed_calls;
 mod restore;
 mod three_metas;
 

@@ -1,7 +1,7 @@
 //! Calls that force segments to continue from one replica.
 
 super::service_calls! {
-    force_client::ForceClient:
+    maintenance_client::MaintenanceClient:
     /// Reports which segments are blocked, and what forcing them would lose. It changes nothing.
     plan_force(PlanForceRequest) -> PlanForceReply;
     /// Recovers each of up to 256 segments from one surviving replica, and reports what is known about each loss.

@@ -1,7 +1,7 @@
 //! Join tokens.
 
 super::service_calls! {
-    join_tokens_client::JoinTokensClient:
+    certificates_client::CertificatesClient:
     /// Stores a join token's verifier and its sealed TLS directory.
     create_join_token(CreateJoinTokenRequest) -> JoinToken;
     /// Lists the join tokens, including those that ended within the last day.

@@ -1,4 +1,4 @@
-//! Creates encrypted volumes, and changes their keys.
+//! Changes the keys of encrypted volumes.
 
 use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
@@ -6,9 +6,9 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{Cluster, error::Error, jobs::call, volume_ref::VolumeRef};
+use super::{Cluster, error::Error, volume_ref::VolumeRef};
 use crate::keys::{
-    Access, Encryption, Key, Keyring, Secret, VolumeKey, refusal,
+    Access, Key, Keyring, Secret, VolumeKey, refusal,
     slot::{KEYS_MAX, Unlocked, check_label},
 };
 
@@ -22,23 +22,6 @@ super::service_calls! {
 }
 
 impl Cluster {
-    /// Creates a volume that is [encrypted](crate::keys) with a new master key, which `secret` opens.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`create_limited_volume`](Self::create_limited_volume).
-    pub async fn create_encrypted_volume(
-        &self,
-        volume: rpc::CreateVolumeRequest,
-        limits: Vec<rpc::LimitChange>,
-        secret: &Secret,
-    ) -> Result<rpc::Volume, MetaError> {
-        let (keys, _) = Encryption::New(secret.clone()).prepare().await;
-        let request =
-            rpc::CreateEncryptedVolumeRequest { volume: Some(volume), changes: limits, keys };
-        call!(self, keys_client::KeysClient, create_encrypted_volume, request).await
-    }
-
     /// Fails if opening `volume` with this [key directory](crate::Open::key_directory) would fail for its key.
     pub(crate) async fn check_key_directory(
         &self,

@@ -5,7 +5,7 @@ use tidewater_proto::{meta_client::MetaError, rpc};
 use super::Cluster;
 
 super::service_calls! {
-    layout_client::LayoutClient:
+    volumes_client::VolumesClient:
     /// Sets the number of replicas for new volumes that name none.
     set_default_replicas(DefaultReplicas) -> Empty;
 }

@@ -1,7 +1,7 @@
 //! Logins to the web console.
 
 super::service_calls! {
-    logins_client::LoginsClient:
+    certificates_client::CertificatesClient:
     /// Returns the secret of a link with which one browser can act as the caller.
     create_login_link(CreateLoginLinkRequest) -> LoginLink;
     /// Spends a link. Under TLS, the reply certifies the given key in the admin's name.

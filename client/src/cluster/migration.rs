@@ -1,7 +1,7 @@
 //! Calls that move a volume's replicas.
 
 super::service_calls! {
-    migrations_client::MigrationsClient:
+    volumes_client::VolumesClient:
     /// Starts moving a volume to other servers, or returns the plan for a dry run.
     start_migration(StartMigrationRequest) -> Migration;
     /// Lists running and recently finished migrations.
@@ -16,10 +16,6 @@ super::service_calls! {
     roll_back_migration(MigrationRequest) -> Migration;
     /// Changes a volume's replication factor.
     set_replicas(SetReplicasRequest) -> Empty;
-}
-
-super::service_calls! {
-    pins_client::PinsClient:
     /// Lifts a volume's pin, so that the planner and the balancers may move it again.
     unpin_volume(UnpinVolumeRequest) -> Empty;
 }

@@ -5,7 +5,7 @@ use tidewater_proto::{meta_client::MetaError, rpc};
 use super::Cluster;
 
 super::service_calls! {
-    policies_client::PoliciesClient:
+    backups_client::BackupsClient:
     /// Creates or changes a policy, or reports what that would do.
     set_policy(SetPolicyRequest) -> SetPolicyReply;
     /// Removes a policy, and keeps its snapshots and backups.

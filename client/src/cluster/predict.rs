@@ -28,10 +28,6 @@ super::service_calls! {
     approve_decision(DecisionRequest) -> Decision;
     /// Drops a pending decision, or undoes a started one.
     veto_decision(DecisionRequest) -> Decision;
-}
-
-super::service_calls! {
-    predict_reports_client::PredictReportsClient:
     /// Returns what the planner has achieved on each of the last days.
     get_predict_report(PredictReportRequest) -> PredictReport;
 }

@@ -1,7 +1,7 @@
 //! Calls that cap the provisioned size of volumes.
 
 super::service_calls! {
-    quotas_client::QuotasClient:
+    volumes_client::VolumesClient:
     /// Sets or removes the quota of a name prefix or of the cluster.
     set_quota(SetQuotaRequest) -> Empty;
     /// Lists the quotas with their use, the cluster's first.

@@ -31,8 +31,6 @@ super::service_calls! {
     get_snapshot(SnapshotRequest) -> Snapshot;
     /// Deletes a snapshot that has no clones. Its readers get errors, and its space is freed in the background.
     delete_snapshot(DeleteSnapshotRequest) -> Empty;
-    /// Creates a writable volume that inherits the contents of a snapshot.
-    clone_snapshot(CloneSnapshotRequest) -> Volume;
     /// Sets or removes a volume's snapshot schedule.
     set_snapshot_schedule(SnapshotSchedule) -> Empty;
     /// Lists the snapshot schedules.

@@ -83,12 +83,7 @@ impl VolumeRef {
             replicas: options.replicas.into(),
             durability: rpc::Durability::from(options.durability).into(),
         };
-        match &options.secret {
-            Some(secret) => {
-                self.cluster.create_encrypted_volume(request, Vec::new(), secret).await?
-            }
-            None => self.cluster.create_volume(request).await?,
-        };
+        self.cluster.create_volume_with(request, Vec::new(), options.secret.as_ref()).await?;
         Ok(())
     }
 
@@ -98,7 +93,8 @@ impl VolumeRef {
     ///
     /// Fails if the volume is already larger, the size is not a multiple of 4,096, or a quota would be exceeded.
     pub async fn resize(&self, size_bytes: u64) -> Result<(), Error> {
-        let request = rpc::ResizeVolumeRequest { name: self.name.clone(), size_bytes };
+        let size = Some(rpc::resize_volume_request::Size::TotalBytes(size_bytes));
+        let request = rpc::ResizeVolumeRequest { name: self.name.clone(), size };
         self.cluster.resize_volume(request).await?;
         Ok(())
     }
@@ -127,6 +123,7 @@ impl VolumeRef {
             volume: self.name.clone(),
             snapshot: snapshot.to_owned(),
             name: name.to_owned(),
+            size_bytes: None,
         };
         self.cluster.clone_snapshot(request).await?;
         Ok(self.cluster.volume(name))

@@ -60,7 +60,8 @@ fn grow<D: tidewater_client::BlockDevice>(
     let cluster = runtime.block_on(Cluster::connect(context.endpoints))?;
     while !context.is_over() {
         let size_bytes = (disk.info().size_bytes + STEP).min(bytes_max);
-        let request = rpc::ResizeVolumeRequest { name: VOLUME.to_owned(), size_bytes };
+        let size = Some(rpc::resize_volume_request::Size::TotalBytes(size_bytes));
+        let request = rpc::ResizeVolumeRequest { name: VOLUME.to_owned(), size };
         // A failed resize has an unknown outcome and is retried in the next round.
         let done = runtime.block_on(cluster.resize_volume(request));
         for _ in 0..BETWEEN.as_millis() / POLL_INTERVAL.as_millis() {

@@ -170,8 +170,12 @@ fn a_clone_reroutes_its_parent_and_shares_its_health() {
     let snapshot =
         rpc::CreateSnapshotRequest { volumes: vec!["v".into()], name: "s".into(), request: 0 };
     cluster.block_on(control.create_snapshot(snapshot)).expect("created");
-    let clone =
-        rpc::CloneSnapshotRequest { volume: "v".into(), snapshot: "s".into(), name: "c".into() };
+    let clone = rpc::CloneSnapshotRequest {
+        volume: "v".into(),
+        snapshot: "s".into(),
+        name: "c".into(),
+        size_bytes: None,
+    };
     let clone = cluster.block_on(control.clone_snapshot(clone)).expect("cloned").id;
     let gateway = stage.cluster.add_gateway(&[ExportSpec::exclusive("c")]).expect("starts");
     let (primary, _) = stage.primary();

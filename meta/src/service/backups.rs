@@ -1,11 +1,11 @@
-//! The `Backups` gRPC service.
+//! The `Backups` gRPC service, which also serves the protection policies.
 
 use tidewater_proto::{
     ids::VolumeId,
     rpc::{self, backups_server},
 };
 
-use super::{access, unary_service};
+use super::{access, policies, unary_service};
 use crate::{
     consensus::{Consensus, Reply},
     health::standbys,
@@ -25,6 +25,12 @@ unary_service! {
     report_schedule(consensus; ScheduleReport) -> Empty;
     list_standby_problems(consensus; Empty) -> ListStandbyProblemsReply;
     forget_repository(consensus; ForgetRepositoryRequest) -> Empty;
+    set_policy(consensus; SetPolicyRequest) -> SetPolicyReply in policies;
+    delete_policy(consensus; DeletePolicyRequest) -> Empty in policies;
+    list_policies(consensus; ListPoliciesRequest) -> ListPoliciesReply in policies;
+    list_policy_volumes(consensus; ListPolicyVolumesRequest) -> ListPolicyVolumesReply in policies;
+    assign_policy(consensus; AssignPolicyRequest) -> Empty in policies;
+    record_policy_backup(consensus; RecordPolicyBackupRequest) -> Empty in policies;
 }
 
 fn grantee() -> Option<Grantee> {

@@ -1,4 +1,4 @@
-//! The `Certificates` gRPC service.
+//! The `Certificates` gRPC service, which also serves join tokens and console logins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use tidewater_proto::{
 use tokio::sync::Mutex;
 
 use super::{
-    access::caller_chain, certificate_holders::list_certificate_holders,
+    access::caller_chain, certificate_holders::list_certificate_holders, join, logins,
     revocations::publish_revocations, unary_service,
 };
 use crate::{
@@ -40,6 +40,12 @@ unary_service! {
     list_certificate_holders(consensus, clients; RevokeCertificatesRequest) -> CertificateHolders;
     offer_issuer_key(consensus, issuing; OfferIssuerKeyRequest) -> OfferIssuerKeyReply;
     sign_recorded(consensus, issuing; SignRecordedRequest) -> SignRecordedReply;
+    create_join_token(consensus; CreateJoinTokenRequest) -> JoinToken in join;
+    list_join_tokens(consensus; Empty) -> JoinTokenList in join;
+    delete_join_token(consensus; JoinTokenRequest) -> JoinToken in join;
+    create_login_link(consensus, links; CreateLoginLinkRequest) -> LoginLink in logins;
+    redeem_login_link(consensus, issuing, links; RedeemLoginLinkRequest) -> ConsoleLogin in logins;
+    record_console_action(consensus; RecordConsoleActionRequest) -> Empty in logins;
 }
 
 async fn set_issuer(consensus: &Consensus, request: rpc::CertificateChain) -> Reply<rpc::Empty> {

@@ -1,4 +1,4 @@
-//! The `Clients` gRPC service.
+//! Handlers for the records of gateways' clients.
 
 use tidewater_proto::{
     feature_level::RELEASE_0_5,
@@ -6,7 +6,7 @@ use tidewater_proto::{
     rpc::{self, ClientState, clients_server},
 };
 
-use super::{access, keys, unary_service};
+use super::{access, keys};
 use crate::{
     consensus::{Consensus, Reply},
     state::{
@@ -20,14 +20,7 @@ use crate::{
 /// Bounds the work of one request. A gateway sends far fewer marks.
 const CHANGES_MAX: usize = 2_048;
 
-unary_service! {
-    clients_server::Clients, clients_server::ClientsServer<Service>;
-    sync_clients(consensus; SyncClientsRequest) -> SyncClientsReply;
-    list_clients(consensus; ListClientsRequest) -> ListClientsReply;
-    forget_client(consensus; ForgetClientRequest) -> Empty;
-}
-
-async fn sync_clients(
+pub(super) async fn sync_clients(
     consensus: &Consensus,
     request: rpc::SyncClientsRequest,
 ) -> Reply<rpc::SyncClientsReply> {
@@ -91,7 +84,7 @@ fn describe(state: &ClusterState, name: &str) -> Vec<rpc::ClientMark> {
     state.client_marks(name).iter().map(describe_mark).collect()
 }
 
-async fn list_clients(
+pub(super) async fn list_clients(
     consensus: &Consensus,
     rpc::ListClientsRequest { volume }: rpc::ListClientsRequest,
 ) -> Reply<rpc::ListClientsReply> {
@@ -106,7 +99,7 @@ async fn list_clients(
     Ok(rpc::ListClientsReply { marks: marks.collect() })
 }
 
-async fn forget_client(
+pub(super) async fn forget_client(
     consensus: &Consensus,
     rpc::ForgetClientRequest { volume, client }: rpc::ForgetClientRequest,
 ) -> Reply<rpc::Empty> {

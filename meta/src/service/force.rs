@@ -1,4 +1,4 @@
-//! Forced recovery from one replica: the `Force` gRPC service.
+//! Handlers for forced recovery from one replica.
 
 mod decision;
 
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use self::decision::{Case, Decision, Servers, Step};
 use super::{
     segments::{active, change_as_asked, id, record},
-    unary_service, wire,
+    wire,
 };
 use crate::{
     consensus::{Consensus, Failure, Reply},
@@ -32,12 +32,6 @@ const PLAN_MAX: usize = 1_024;
 const ORDERS_MAX: usize = 256;
 /// Attempts for a segment whose epoch changes between the decision and its commit.
 const TRIES: u32 = 3;
-
-unary_service! {
-    force_server::Force, force_server::ForceServer<Service>;
-    plan_force(consensus, fleet; PlanForceRequest) -> PlanForceReply;
-    force_segments(consensus, fleet; ForceSegmentsRequest) -> ForceSegmentsReply;
-}
 
 fn servers(state: &ClusterState, consensus: &Consensus, fleet: &Fleet) -> Servers {
     let now = consensus.now();
@@ -76,7 +70,7 @@ fn outcome(
     }
 }
 
-async fn plan_force(
+pub(super) async fn plan_force(
     consensus: &Consensus,
     fleet: &Fleet,
     request: rpc::PlanForceRequest,
@@ -148,7 +142,7 @@ fn check_selection(
     }
 }
 
-async fn force_segments(
+pub(super) async fn force_segments(
     consensus: &Consensus,
     fleet: &Fleet,
     request: rpc::ForceSegmentsRequest,

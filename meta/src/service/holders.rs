@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    attachments,
+    attachments, clients,
     handover::{
         announce_handover, claim_lock, decline_claim, watch_handover, withdraw_handover, yield_lock,
     },
@@ -43,6 +43,9 @@ unary_service! {
     create_temporary_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
     release_snapshot(consensus; SnapshotRequest) -> Empty;
     report_mount(consensus, clients; MountReport) -> Empty;
+    sync_clients(consensus; SyncClientsRequest) -> SyncClientsReply in clients;
+    list_clients(consensus; ListClientsRequest) -> ListClientsReply in clients;
+    forget_client(consensus; ForgetClientRequest) -> Empty in clients;
 }
 
 async fn send_heartbeats(

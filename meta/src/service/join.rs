@@ -1,4 +1,4 @@
-//! The `JoinTokens` gRPC service, and the steps that a joining machine requests.
+//! Handlers for join tokens, and the steps that a joining machine requests.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -11,7 +11,7 @@ use tidewater_proto::{
 };
 use tonic::Status;
 
-use super::{cluster, enrolment, unary_service, upgrade};
+use super::{cluster, enrolment, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     issuer::Issuing,
@@ -23,14 +23,7 @@ use crate::{
     },
 };
 
-unary_service! {
-    join_tokens_server::JoinTokens, join_tokens_server::JoinTokensServer<Service>;
-    create_join_token(consensus; CreateJoinTokenRequest) -> JoinToken;
-    list_join_tokens(consensus; Empty) -> JoinTokenList;
-    delete_join_token(consensus; JoinTokenRequest) -> JoinToken;
-}
-
-async fn create_join_token(
+pub(super) async fn create_join_token(
     consensus: &Consensus,
     request: rpc::CreateJoinTokenRequest,
 ) -> Reply<rpc::JoinToken> {
@@ -65,7 +58,10 @@ async fn create_join_token(
     Ok(describe(consensus, &id, &row(consensus, &id)?))
 }
 
-async fn list_join_tokens(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::JoinTokenList> {
+pub(super) async fn list_join_tokens(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::JoinTokenList> {
     consensus.linearized().await?;
     let view = consensus.view();
     view.state.cluster().ok_or(Rejected::NoCluster)?;
@@ -76,7 +72,7 @@ async fn list_join_tokens(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::Jo
     Ok(rpc::JoinTokenList { tokens })
 }
 
-async fn delete_join_token(
+pub(super) async fn delete_join_token(
     consensus: &Consensus,
     request: rpc::JoinTokenRequest,
 ) -> Reply<rpc::JoinToken> {

@@ -7,15 +7,10 @@ use tidewater_proto::{
     rpc::{self, keys_server},
 };
 
-use super::{limits, unary_service, volumes};
+use super::unary_service;
 use crate::{
     consensus::{Consensus, Reply},
-    state::{
-        ClusterState,
-        command::{Command, CreateVolume},
-        limits::Op,
-        outcome::Rejected,
-    },
+    state::{ClusterState, command::Command, outcome::Rejected},
 };
 
 const SLOTS_MAX: usize = 32;
@@ -26,7 +21,6 @@ const SYNC_BYTES: usize = 1 << 20;
 
 unary_service! {
     keys_server::Keys, keys_server::KeysServer<Service>;
-    create_encrypted_volume(consensus; CreateEncryptedVolumeRequest) -> Volume;
     get_keys(consensus; GetVolumeRequest) -> VolumeKeys;
     set_keys(consensus; VolumeKeys) -> Empty;
     sync_keys(consensus; SyncKeysRequest) -> SyncKeysReply;
@@ -73,17 +67,6 @@ pub(super) fn admit(
     };
     let name = state.volume_name(volume);
     Err(Rejected::invalid(format!("volume {name:?} is encrypted {problem}")).because(reason))
-}
-
-async fn create_encrypted_volume(
-    consensus: &Consensus,
-    request: rpc::CreateEncryptedVolumeRequest,
-) -> Reply<rpc::Volume> {
-    let keys = Some(checked(request.keys.unwrap_or_default())?);
-    let plain = volumes::parse(consensus, request.volume.unwrap_or_default()).await?;
-    let volume = CreateVolume { keys, ..plain };
-    let op = Op::Create { volume, changes: limits::checked(&request.changes)? };
-    volumes::change(consensus, Command::Limits(op)).await
 }
 
 async fn get_keys(

@@ -1,19 +1,13 @@
-//! The `Layout` gRPC service.
+//! The handler for the default number of replicas.
 
-use tidewater_proto::rpc::{self, layout_server};
+use tidewater_proto::rpc;
 
-use super::unary_service;
 use crate::{
     consensus::{Consensus, Reply},
     state::{command::Command, layout::Op},
 };
 
-unary_service! {
-    layout_server::Layout, layout_server::LayoutServer<Service>;
-    set_default_replicas(consensus; DefaultReplicas) -> Empty;
-}
-
-async fn set_default_replicas(
+pub(super) async fn set_default_replicas(
     consensus: &Consensus,
     rpc::DefaultReplicas { replicas }: rpc::DefaultReplicas,
 ) -> Reply<rpc::Empty> {

@@ -1,8 +1,8 @@
-//! The `Limits` gRPC service.
+//! The handler for a volume's limits and weight.
 
-use tidewater_proto::rpc::{self, limits_server};
+use tidewater_proto::rpc;
 
-use super::{unary_service, volumes};
+use super::volumes;
 use crate::{
     consensus::{Consensus, Reply},
     state::{
@@ -12,26 +12,11 @@ use crate::{
     },
 };
 
-unary_service! {
-    limits_server::Limits, limits_server::LimitsServer<Service>;
-    set_volume_limits(consensus; SetVolumeLimitsRequest) -> Volume;
-    create_limited_volume(consensus; CreateLimitedVolumeRequest) -> Volume;
-}
-
-async fn set_volume_limits(
+pub(super) async fn set_volume_limits(
     consensus: &Consensus,
     request: rpc::SetVolumeLimitsRequest,
 ) -> Reply<rpc::Volume> {
     let op = Op::Set { volume: request.volume, changes: checked(&request.changes)? };
-    volumes::change(consensus, Command::Limits(op)).await
-}
-
-async fn create_limited_volume(
-    consensus: &Consensus,
-    request: rpc::CreateLimitedVolumeRequest,
-) -> Reply<rpc::Volume> {
-    let volume = volumes::parse(consensus, request.volume.unwrap_or_default()).await?;
-    let op = Op::Create { volume, changes: checked(&request.changes)? };
     volumes::change(consensus, Command::Limits(op)).await
 }
 

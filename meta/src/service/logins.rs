@@ -1,4 +1,4 @@
-//! The `Logins` gRPC service, through which an admin lends their rights to a console (ADR 0029).
+//! Handlers for console logins, through which an admin lends their rights to a console (ADR 0029).
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Mutex, time::Duration};
 
@@ -8,12 +8,12 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use tidewater_proto::{
-    rpc::{self, logins_server},
+    rpc,
     tls::pki::{Certificate, Line, Terms},
 };
 use tokio::time::Instant;
 
-use super::{access::caller_chain, certificates::check_certified, unary_service};
+use super::{access::caller_chain, certificates::check_certified};
 use crate::{
     consensus::{Consensus, Reply, caller::caller},
     issuer::{IssuerChain, Issuing, credentials, now_seconds, published},
@@ -26,13 +26,6 @@ const LINK_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 const LOGIN_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 /// An event keeps no more of each text.
 const TEXT_BYTES_MAX: usize = 1_024;
-
-unary_service! {
-    logins_server::Logins, logins_server::LoginsServer<Service>;
-    create_login_link(consensus, links; CreateLoginLinkRequest) -> LoginLink;
-    redeem_login_link(consensus, issuing, links; RedeemLoginLinkRequest) -> ConsoleLogin;
-    record_console_action(consensus; RecordConsoleActionRequest) -> Empty;
-}
 
 /// The links that this node has issued, by the hash of their secrets. No other node knows them, so neither a new leader
 /// nor a restore of the metadata can accept a spent link again.
@@ -83,7 +76,7 @@ fn bounded(mut text: String) -> String {
     text
 }
 
-async fn create_login_link(
+pub(super) async fn create_login_link(
     consensus: &Consensus,
     links: &Links,
     request: rpc::CreateLoginLinkRequest,
@@ -110,7 +103,7 @@ async fn create_login_link(
     Ok(rpc::LoginLink { secret, user, expires_ms: consensus.wall_ms() + link_ms })
 }
 
-async fn redeem_login_link(
+pub(super) async fn redeem_login_link(
     consensus: &Consensus,
     issuing: &Issuing,
     links: &Links,
@@ -149,7 +142,7 @@ async fn redeem_login_link(
     Ok(rpc::ConsoleLogin { user, lifetime_ms: seconds * 1_000, certificate: Some(certificate) })
 }
 
-async fn record_console_action(
+pub(super) async fn record_console_action(
     consensus: &Consensus,
     request: rpc::RecordConsoleActionRequest,
 ) -> Reply<rpc::Empty> {

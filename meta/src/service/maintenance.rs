@@ -1,4 +1,4 @@
-//! The `Maintenance` gRPC service: metadata backups and address changes.
+//! The `Maintenance` gRPC service: metadata backups, address changes and forced recovery.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,7 +11,7 @@ use tidewater_proto::rpc::{
 };
 use tonic::{Request, Status};
 
-use super::{Answer, answer, cluster::check_address, unary_service};
+use super::{Answer, answer, cluster::check_address, force, unary_service};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     raft::backup,
@@ -26,6 +26,8 @@ type Parts = BoxStream<'static, Result<rpc::MetadataBackupPart, Status>>;
 unary_service! {
     Maintenance, MaintenanceServer<Service>;
     set_meta_addresses(consensus; SetMetaAddressesRequest) -> SetMetaAddressesReply;
+    plan_force(consensus, fleet; PlanForceRequest) -> PlanForceReply in force;
+    force_segments(consensus, fleet; ForceSegmentsRequest) -> ForceSegmentsReply in force;
     {
         type BackUpMetadataStream = Parts;
 

@@ -29,10 +29,8 @@ unary_service! {
     finish_restore(consensus; FinishRestoreRequest) -> Empty in cluster;
     get_attachment(consensus, clients; AttachmentRequest) -> Attachment in attachments;
     find_segment(consensus, absence; SegmentRequest) -> FindSegmentReply in segments;
-    create_volume(consensus; CreateVolumeRequest) -> Volume in volumes;
     list_volumes(consensus, clients, telemetry; ListVolumesRequest) -> ListVolumesReply in volumes;
     get_volume(consensus, clients, telemetry; GetVolumeRequest) -> Volume in volumes;
-    resize_volume(consensus; ResizeVolumeRequest) -> Volume in volumes;
     rename_volume(consensus; RenameVolumeRequest) -> Volume in volumes;
     delete_volume(consensus, config; DeleteVolumeRequest) -> Volume in volumes;
     restore_volume(consensus; RestoreVolumeRequest) -> Volume in volumes;

@@ -1,15 +1,12 @@
-//! The `Migrations` gRPC service.
+//! Handlers for migrations, replication factors and pins.
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
-    rpc::{self, migrations_server},
+    rpc,
     tiering::TIERS,
 };
 
-use super::{
-    unary_service,
-    wire::{actor, find_volume, ids},
-};
+use super::wire::{actor, find_volume, ids};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::{
@@ -31,17 +28,6 @@ use crate::{
 
 const PROBATION_DEFAULT_MS: u64 = 60_000;
 const PROBATION_MAX_MS: u64 = 7 * 24 * 3_600_000;
-
-unary_service! {
-    migrations_server::Migrations, migrations_server::MigrationsServer<Service>;
-    start_migration(consensus, fleet, telemetry, jobs; StartMigrationRequest) -> Migration;
-    list_migrations(consensus; Empty) -> ListMigrationsReply;
-    get_migration(consensus; MigrationRequest) -> Migration;
-    pause_migration(consensus; MigrationRequest) -> Migration;
-    resume_migration(consensus; MigrationRequest) -> Migration;
-    roll_back_migration(consensus; MigrationRequest) -> Migration;
-    set_replicas(consensus, telemetry, jobs; SetReplicasRequest) -> Empty;
-}
 
 fn parse(state: &ClusterState, request: &rpc::StartMigrationRequest) -> Result<Request, Rejected> {
     let volume = find_volume(state, &request.volume)?;
@@ -73,7 +59,7 @@ fn parse(state: &ClusterState, request: &rpc::StartMigrationRequest) -> Result<R
     Ok(Request { spec, actor, destination, segments: Some(segments), primary: None })
 }
 
-async fn start_migration(
+pub(super) async fn start_migration(
     consensus: &Consensus,
     fleet: &Fleet,
     telemetry: &Telemetry,
@@ -126,7 +112,10 @@ async fn start_once(
     }
 }
 
-async fn list_migrations(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::ListMigrationsReply> {
+pub(super) async fn list_migrations(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::ListMigrationsReply> {
     consensus.linearized().await?;
     let state = &consensus.view().state;
     let mut migrations: Vec<_> = state.migrations.all().map(|row| summary(state, row)).collect();
@@ -136,31 +125,40 @@ async fn list_migrations(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::Lis
 
 type Shown = Reply<rpc::Migration>;
 
-async fn get_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
+pub(super) async fn get_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
     consensus.linearized().await?;
     show(consensus, request.id)
 }
 
-async fn pause_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
+pub(super) async fn pause_migration(
+    consensus: &Consensus,
+    request: rpc::MigrationRequest,
+) -> Shown {
     let id = request.id;
     let actor = actor(&request.actor);
     change(consensus, id, Op::SetPaused { id, paused: true, actor }).await
 }
 
-async fn resume_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
+pub(super) async fn resume_migration(
+    consensus: &Consensus,
+    request: rpc::MigrationRequest,
+) -> Shown {
     let id = request.id;
     let actor = actor(&request.actor);
     change(consensus, id, Op::SetPaused { id, paused: false, actor }).await
 }
 
-async fn roll_back_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
+pub(super) async fn roll_back_migration(
+    consensus: &Consensus,
+    request: rpc::MigrationRequest,
+) -> Shown {
     let id = request.id;
     let actor = actor(&request.actor);
     change(consensus, id, Op::RollBack { id, actor, cause: "requested by an operator".to_owned() })
         .await
 }
 
-async fn set_replicas(
+pub(super) async fn set_replicas(
     consensus: &Consensus,
     telemetry: &Telemetry,
     jobs: &Jobs,

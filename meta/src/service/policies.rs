@@ -1,14 +1,14 @@
-//! The `Policies` gRPC service.
+//! Handlers for protection policies.
 
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
     ids::VolumeId,
     protection::{Timetable, Zone},
-    rpc::{self, policies_server},
+    rpc,
 };
 
-use super::{access, snapshot::describe_contents, unary_service, wire::find_volume};
+use super::{access, snapshot::describe_contents, wire::find_volume};
 use crate::{
     consensus::{Consensus, Reply},
     schedule::protection::{
@@ -29,16 +29,6 @@ use crate::{
 
 const PAGE_VOLUMES: usize = 1_000;
 const EXPIRING_LISTED_MAX: usize = 5_000;
-
-unary_service! {
-    policies_server::Policies, policies_server::PoliciesServer<Service>;
-    set_policy(consensus; SetPolicyRequest) -> SetPolicyReply;
-    delete_policy(consensus; DeletePolicyRequest) -> Empty;
-    list_policies(consensus; ListPoliciesRequest) -> ListPoliciesReply;
-    list_policy_volumes(consensus; ListPolicyVolumesRequest) -> ListPolicyVolumesReply;
-    assign_policy(consensus; AssignPolicyRequest) -> Empty;
-    record_policy_backup(consensus; RecordPolicyBackupRequest) -> Empty;
-}
 
 async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
     consensus.execute(Command::Protection(op)).await
@@ -120,7 +110,7 @@ fn preview(
     })
 }
 
-async fn set_policy(
+pub(super) async fn set_policy(
     consensus: &Consensus,
     request: rpc::SetPolicyRequest,
 ) -> Reply<rpc::SetPolicyReply> {
@@ -139,7 +129,7 @@ async fn set_policy(
     Ok(reply)
 }
 
-async fn delete_policy(
+pub(super) async fn delete_policy(
     consensus: &Consensus,
     request: rpc::DeletePolicyRequest,
 ) -> Reply<rpc::Empty> {
@@ -148,7 +138,7 @@ async fn delete_policy(
     consensus.execute(consensus.guard(preconditions, command).await?).await
 }
 
-async fn list_policies(
+pub(super) async fn list_policies(
     consensus: &Consensus,
     request: rpc::ListPoliciesRequest,
 ) -> Reply<rpc::ListPoliciesReply> {
@@ -190,7 +180,7 @@ fn describe_volume(
     }
 }
 
-async fn list_policy_volumes(
+pub(super) async fn list_policy_volumes(
     consensus: &Consensus,
     request: rpc::ListPolicyVolumesRequest,
 ) -> Reply<rpc::ListPolicyVolumesReply> {
@@ -209,14 +199,14 @@ async fn list_policy_volumes(
     })
 }
 
-async fn assign_policy(
+pub(super) async fn assign_policy(
     consensus: &Consensus,
     rpc::AssignPolicyRequest { volume, policy }: rpc::AssignPolicyRequest,
 ) -> Reply<rpc::Empty> {
     run(consensus, Op::Assign { volume, policy: (!policy.is_empty()).then_some(policy) }).await
 }
 
-async fn record_policy_backup(
+pub(super) async fn record_policy_backup(
     consensus: &Consensus,
     request: rpc::RecordPolicyBackupRequest,
 ) -> Reply<rpc::Empty> {

@@ -1,10 +1,9 @@
-//! The `Quotas` gRPC service.
+//! Handlers for space quotas.
 
 use std::ops::RangeInclusive;
 
-use tidewater_proto::rpc::{self, quotas_server};
+use tidewater_proto::rpc;
 
-use super::unary_service;
 use crate::{
     consensus::{Consensus, Reply},
     state::{
@@ -16,13 +15,10 @@ use crate::{
 
 const OVERCOMMIT: RangeInclusive<f64> = 0.001..=1_000.0;
 
-unary_service! {
-    quotas_server::Quotas, quotas_server::QuotasServer<Service>;
-    set_quota(consensus; SetQuotaRequest) -> Empty;
-    list_quotas(consensus; Empty) -> ListQuotasReply;
-}
-
-async fn set_quota(consensus: &Consensus, request: rpc::SetQuotaRequest) -> Reply<rpc::Empty> {
+pub(super) async fn set_quota(
+    consensus: &Consensus,
+    request: rpc::SetQuotaRequest,
+) -> Reply<rpc::Empty> {
     consensus.execute(Command::Quota(parse(request).map_err(Rejected::invalid)?)).await
 }
 
@@ -44,7 +40,10 @@ fn parse(request: rpc::SetQuotaRequest) -> Result<Op, &'static str> {
     }
 }
 
-async fn list_quotas(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::ListQuotasReply> {
+pub(super) async fn list_quotas(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::ListQuotasReply> {
     consensus.linearized().await?;
     Ok(rpc::ListQuotasReply { quotas: quota::list(&consensus.view().state) })
 }

@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc::{self, snapshots_server},
 };
 
-use super::{access, run_to_completion, unary_service, volumes, wire::find_volume};
+use super::{access, run_to_completion, unary_service, wire::find_volume};
 use crate::{
     consensus::{Consensus, Reply},
     leader::snapshot::{self, Snapshotter},
@@ -26,7 +26,6 @@ unary_service! {
     list_snapshots(consensus; ListSnapshotsRequest) -> ListSnapshotsReply;
     get_snapshot(consensus; SnapshotRequest) -> Snapshot;
     delete_snapshot(consensus; DeleteSnapshotRequest) -> Empty;
-    clone_snapshot(consensus; CloneSnapshotRequest) -> Volume;
     finish_rollback(consensus; AttachmentRequest) -> Empty;
     finish_flatten(consensus; AttachmentRequest) -> Empty;
     set_snapshot_schedule(consensus; SnapshotSchedule) -> Empty;
@@ -144,14 +143,6 @@ async fn delete_snapshot(
         None => Op::Delete { volume, name, actor: "operator".to_owned() },
     };
     consensus.execute(consensus.guard(preconditions, Command::Snapshot(op)).await?).await
-}
-
-async fn clone_snapshot(
-    consensus: &Consensus,
-    request: rpc::CloneSnapshotRequest,
-) -> Reply<rpc::Volume> {
-    let rpc::CloneSnapshotRequest { volume, snapshot, name } = request;
-    volumes::change(consensus, Command::Snapshot(Op::Clone { volume, snapshot, name })).await
 }
 
 async fn finish_rollback(

@@ -1,10 +1,9 @@
-//! The `Space` gRPC service.
+//! The handler for forecasts of used space.
 
 use std::sync::Arc;
 
-use tidewater_proto::rpc::{self, space_server};
+use tidewater_proto::rpc;
 
-use super::unary_service;
 use crate::{
     consensus::{Consensus, Reply},
     health::space::{Scope, Usage},
@@ -13,12 +12,7 @@ use crate::{
 
 const DAY_MS: f64 = 86_400_000.0;
 
-unary_service! {
-    space_server::Space, space_server::SpaceServer<Service>;
-    list_space_forecasts(consensus, fleet; Empty) -> ListSpaceForecastsReply;
-}
-
-async fn list_space_forecasts(
+pub(super) async fn list_space_forecasts(
     consensus: &Consensus,
     fleet: &Fleet,
     _: rpc::Empty,

@@ -1,9 +1,13 @@
-//! Handlers for volumes and programs.
+//! The `Volumes` gRPC service, and the handlers of `Meta` for volumes and programs.
 
-use tidewater_proto::{feature_level::RELEASE_0_5, ids::VolumeId, rpc};
+use tidewater_proto::{
+    feature_level::RELEASE_0_5,
+    ids::VolumeId,
+    rpc::{self, resize_volume_request::Size, volumes_server},
+};
 
 use super::{
-    holders,
+    holders, keys, layout, limits, migration, quota, unary_service,
     wire::{self, find_volume},
 };
 use crate::{
@@ -12,12 +16,33 @@ use crate::{
     reports::Clients,
     state::{
         command::{Command, CreateVolume},
+        limits::Op as LimitsOp,
         outcome::{Applied, Rejected},
         precondition::Precondition,
         rows::Instance,
+        snapshot::Op as SnapshotOp,
     },
     telemetry::Telemetry,
 };
+
+unary_service! {
+    volumes_server::Volumes, volumes_server::VolumesServer<Service>;
+    create_volume(consensus; NewVolumeRequest) -> Volume;
+    clone_snapshot(consensus; CloneSnapshotRequest) -> Volume;
+    resize_volume(consensus; ResizeVolumeRequest) -> Volume;
+    set_volume_limits(consensus; SetVolumeLimitsRequest) -> Volume in limits;
+    set_quota(consensus; SetQuotaRequest) -> Empty in quota;
+    list_quotas(consensus; Empty) -> ListQuotasReply in quota;
+    set_default_replicas(consensus; DefaultReplicas) -> Empty in layout;
+    start_migration(consensus, fleet, telemetry, jobs; StartMigrationRequest) -> Migration in migration;
+    list_migrations(consensus; Empty) -> ListMigrationsReply in migration;
+    get_migration(consensus; MigrationRequest) -> Migration in migration;
+    pause_migration(consensus; MigrationRequest) -> Migration in migration;
+    resume_migration(consensus; MigrationRequest) -> Migration in migration;
+    roll_back_migration(consensus; MigrationRequest) -> Migration in migration;
+    set_replicas(consensus, telemetry, jobs; SetReplicasRequest) -> Empty in migration;
+    unpin_volume(consensus; UnpinVolumeRequest) -> Empty in migration;
+}
 
 /// Proposes a change of a volume and answers with the volume.
 pub(super) async fn change(consensus: &Consensus, command: Command) -> Reply<rpc::Volume> {
@@ -28,12 +53,31 @@ pub(super) async fn change(consensus: &Consensus, command: Command) -> Reply<rpc
     Ok(wire::volume(&view.state, row))
 }
 
-pub(super) async fn create_volume(
+async fn create_volume(
     consensus: &Consensus,
-    request: rpc::CreateVolumeRequest,
+    request: rpc::NewVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    let volume = parse(consensus, request).await?;
-    change(consensus, Command::CreateVolume(volume)).await
+    let keys = request.keys.map(keys::checked).transpose()?;
+    let changes = limits::checked(&request.limits)?;
+    let plain = parse(consensus, request.volume.unwrap_or_default()).await?;
+    let command = if keys.is_none() && changes.is_empty() {
+        Command::CreateVolume(plain)
+    } else {
+        Command::Limits(LimitsOp::Create { volume: CreateVolume { keys, ..plain }, changes })
+    };
+    change(consensus, command).await
+}
+
+async fn clone_snapshot(
+    consensus: &Consensus,
+    request: rpc::CloneSnapshotRequest,
+) -> Reply<rpc::Volume> {
+    let rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes } = request;
+    let op = match size_bytes {
+        Some(size_bytes) => SnapshotOp::SizedClone { volume, snapshot, name, size_bytes },
+        None => SnapshotOp::Clone { volume, snapshot, name },
+    };
+    change(consensus, Command::Snapshot(op)).await
 }
 
 pub(super) async fn parse(
@@ -89,13 +133,22 @@ pub(super) async fn get_volume(
     Ok(volume)
 }
 
-pub(super) async fn resize_volume(
+async fn resize_volume(
     consensus: &Consensus,
-    request: rpc::ResizeVolumeRequest,
+    rpc::ResizeVolumeRequest { name, size }: rpc::ResizeVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    let name = request.name;
-    let size_bytes = request.size_bytes;
-    change(consensus, Command::ResizeVolume { name, size_bytes }).await
+    let command = match size {
+        Some(Size::TotalBytes(size_bytes)) => Command::ResizeVolume { name, size_bytes },
+        Some(Size::Growth(rpc::Growth { request: 0, .. })) => {
+            let reason = "must be a random number, not 0";
+            return Err(Failure::Invalid { field: "request", reason });
+        }
+        Some(Size::Growth(rpc::Growth { added_bytes, request })) => {
+            Command::GrowVolume { name, added_bytes, request }
+        }
+        None => return Err(Failure::Invalid { field: "size", reason: "is required" }),
+    };
+    change(consensus, command).await
 }
 
 pub(super) async fn rename_volume(

@@ -1,6 +1,6 @@
 //! Forced recovery of sets that recover by themselves, or have done so.
 
-use tidewater_proto::rpc::{self, ForceAction, force_client::ForceClient};
+use tidewater_proto::rpc::{self, ForceAction, maintenance_client::MaintenanceClient};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 /// Two segments on s1, s2 and s3, and the spare s4.
 struct Scene {
     client: Client,
-    force: ForceClient<Channel>,
+    force: MaintenanceClient<Channel>,
     servers: Vec<FakeServer>,
     volume: u64,
     _cluster: Cluster,
@@ -24,13 +24,13 @@ impl Scene {
         let cluster = Cluster::start(1).await;
         let mut client = cluster.client(0);
         let mut servers = FakeServer::start_all(&client, 3).await;
-        let volume = create(&mut client, "v", 2 * MIB).await.expect("create");
+        let volume = create(cluster.channel(0), "v", 2 * MIB).await.expect("create");
         for index in 0..2 {
             client.ensure_segment(segment_of(&volume, index)).await.expect("ensure");
         }
         servers.push(FakeServer::start_loaded(client.clone(), 4, 104, 0.0).await);
         let address = format!("http://{}", cluster.listen[0]);
-        let force = ForceClient::connect(address).await.expect("connect");
+        let force = MaintenanceClient::connect(address).await.expect("connect");
         Self { client, force, servers, volume: volume.id, _cluster: cluster }
     }
 

@@ -12,7 +12,7 @@ use std::{
 use tidewater_meta::{MetaConfig, MetaError, MetaNode, RestoreError, StoreError, restore};
 use tidewater_proto::{
     meta_client::{MetaClient, MetaCode},
-    rpc::{self, force_client::ForceClient},
+    rpc::{self, maintenance_client::MaintenanceClient, volumes_client::VolumesClient},
 };
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -46,7 +46,7 @@ async fn one_node_serves_volumes_attachments_and_segments_end_to_end() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 4).await;
-    let volume = create(&mut client, "vm/disk", 65_536 * MIB).await.expect("create");
+    let volume = create(cluster.channel(0), "vm/disk", 65_536 * MIB).await.expect("create");
     assert_eq!((volume.replicas, volume.segments), (3, 0));
 
     let attached = client.attach(exclusive("vm/disk", "r1")).await.expect("attach").into_inner();
@@ -113,7 +113,7 @@ async fn a_placement_returns_after_other_sessions_leases_on_absence_and_not_afte
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     FakeServer::start_all(&client, 3).await;
-    let volume = create(&mut client, "v", 16 * MIB).await.expect("create");
+    let volume = create(cluster.channel(0), "v", 16 * MIB).await.expect("create");
     let asked = |index, session| rpc::SegmentRequest { session, ..segment_of(&volume, index) };
     // The first placement of a term waits for leases that an earlier leader may have granted.
     client.ensure_segment(asked(9, 7)).await.expect("ensure");
@@ -146,7 +146,7 @@ async fn a_placement_returns_after_other_sessions_leases_on_absence_and_not_afte
 async fn an_attachment_is_found_by_its_session_until_it_ends() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
-    create(&mut client, "v", MIB).await.expect("create");
+    create(cluster.channel(0), "v", MIB).await.expect("create");
     let attached = client.attach(exclusive("v", "r1")).await.expect("attach").into_inner();
     let attached = attached.attachment.expect("attachment");
     let request = rpc::AttachmentRequest { session: attached.session };
@@ -163,7 +163,7 @@ async fn a_forced_detach_is_done_once_the_holder_is_fenced_off() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 4).await;
-    let volume = create(&mut client, "v", MIB).await.expect("create");
+    let volume = create(cluster.channel(0), "v", MIB).await.expect("create");
     let shared = |request| rpc::AttachRequest {
         mode: rpc::AttachMode::Shared.into(),
         ..exclusive("v", request)
@@ -197,7 +197,9 @@ async fn a_segment_continues_from_a_former_member_if_its_last_member_lost_its_re
         replicas: 2,
         ..Default::default()
     };
-    let volume = client.create_volume(two).await.expect("create").into_inner();
+    let request = rpc::NewVolumeRequest { volume: Some(two), ..Default::default() };
+    let created = VolumesClient::new(cluster.channel(0)).create_volume(request).await;
+    let volume = created.expect("create").into_inner();
     let placed = client.ensure_segment(segment_of(&volume, 0)).await.expect("ensure").into_inner();
     let leads = |m: &&rpc::Member| m.replica == placed.primary;
     let first = placed.members.iter().find(leads).expect("a member");
@@ -231,7 +233,7 @@ async fn a_segment_continues_from_a_former_member_if_its_last_member_lost_its_re
     client.change_set(change(alone.epoch, lost)).await.expect("lost");
 
     let address = format!("http://{}", cluster.listen[0]);
-    let mut force = ForceClient::connect(address).await.expect("connect");
+    let mut force = MaintenanceClient::connect(address).await.expect("connect");
     let keep = |keep_server| rpc::ForceSegmentsRequest {
         segments: vec![rpc::ForceOrder { volume: volume.id, index: 0, keep_server }],
         ..Default::default()
@@ -292,7 +294,7 @@ async fn replicas_on_a_busy_server(cluster: &Cluster) -> usize {
         let server = FakeServer::start_loaded(client.clone(), number, 100 + number, load).await;
         servers.push(server.id);
     }
-    let volume = create(&mut client, "v", 16 * MIB).await.expect("create");
+    let volume = create(cluster.channel(0), "v", 16 * MIB).await.expect("create");
     let mut count = 0;
     for index in 0..8 {
         let segment = segment_of(&volume, index);
@@ -316,8 +318,8 @@ async fn three_nodes_survive_the_leader_and_agree_after_its_return() {
     until("a follower that names the leader", async || {
         let leader = cluster.leader().await;
         // If this node has since become the leader, it reports that the volume exists.
-        let mut follower = cluster.client((leader + 1) % 3);
-        let refused = create(&mut follower, "big", MIB).await.expect_err("not made twice");
+        let follower = cluster.channel((leader + 1) % 3);
+        let refused = create(follower, "big", MIB).await.expect_err("not made twice");
         let named = refused.metadata().get("tidewater-leader")?;
         assert_eq!(refused.code(), Code::Unavailable);
         let named = named.to_str().expect("ascii");
@@ -418,7 +420,7 @@ async fn a_node_that_nobody_reaches_gets_no_vote_and_may_be_added_by_another_add
     let mistyped = rpc::AddMetaNodeRequest { id: new.id, address: "127.0.0.1:1".to_owned() };
     let added = client.add_meta_node(mistyped);
     tokio::time::timeout(Duration::from_secs(2), added).await.expect_err("nobody answers there");
-    create(&mut client, "v", MIB).await.expect("the cluster still decides");
+    create(cluster.channel(0), "v", MIB).await.expect("the cluster still decides");
     cluster.restart(1).await;
     let add = |address: &str| rpc::AddMetaNodeRequest { id: new.id, address: address.to_owned() };
     client.add_meta_node(add(&new.address)).await.expect("added");
@@ -604,11 +606,11 @@ async fn a_cluster_restored_from_a_backup_advances_past_all_reported_epochs_and_
     let mut cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 3).await;
-    let volume = create(&mut client, "v", 16 * MIB).await.expect("create");
+    let volume = create(cluster.channel(0), "v", 16 * MIB).await.expect("create");
     client.ensure_segment(segment_of(&volume, 0)).await.expect("ensure");
     let attached = client.attach(exclusive("v", "r1")).await.expect("attach").into_inner();
     for number in 0..45 {
-        create(&mut client, &format!("v{number}"), MIB).await.expect("create");
+        create(cluster.channel(0), &format!("v{number}"), MIB).await.expect("create");
     }
     let snapshot = |cluster: &Cluster| cluster.nodes[0].as_ref().expect("runs").metrics().snapshot;
     until("a snapshot", async || (snapshot(&cluster) > 20).then_some(())).await;

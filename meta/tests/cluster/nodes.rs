@@ -12,7 +12,7 @@ use std::{
 use tidewater_meta::{MetaConfig, MetaNode};
 use tidewater_proto::{
     meta_client::{CallTimeouts, MetaClient, MetaCode},
-    rpc::{self, meta_client::MetaClient as Grpc},
+    rpc::{self, meta_client::MetaClient as Grpc, volumes_client::VolumesClient},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -210,8 +210,12 @@ impl Cluster {
     }
 
     pub(crate) fn client(&self, index: usize) -> Client {
+        Client::new(self.channel(index))
+    }
+
+    pub(crate) fn channel(&self, index: usize) -> Channel {
         let address = format!("http://{}", self.listen[index]);
-        Client::new(Channel::from_shared(address).expect("address").connect_lazy())
+        Channel::from_shared(address).expect("address").connect_lazy()
     }
 
     /// A client that follows leader redirects, as production clients do.
@@ -291,19 +295,20 @@ pub(crate) async fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T
 }
 
 pub(crate) async fn create(
-    client: &mut Client,
+    channel: Channel,
     name: &str,
     size_bytes: u64,
 ) -> Result<rpc::Volume, Status> {
     let name = name.to_owned();
-    let request = rpc::CreateVolumeRequest { name, size_bytes, ..Default::default() };
-    client.create_volume(request).await.map(tonic::Response::into_inner)
+    let volume = rpc::CreateVolumeRequest { name, size_bytes, ..Default::default() };
+    let request = rpc::NewVolumeRequest { volume: Some(volume), ..Default::default() };
+    VolumesClient::new(channel).create_volume(request).await.map(tonic::Response::into_inner)
 }
 
 /// Creates a volume, retrying across leader changes.
 pub(crate) async fn make(cluster: &MetaClient, name: &str, size_bytes: u64) {
-    let created = cluster.call(CALL, |mut meta: Client| async move {
-        create(&mut meta, name, size_bytes).await.map(tonic::Response::new)
+    let created = cluster.call_service(CALL, |channel| async move {
+        create(channel, name, size_bytes).await.map(tonic::Response::new)
     });
     // `Unknown` means that an earlier attempt succeeded but its reply was lost.
     let created = created.await.map_err(|error| error.code);

@@ -18,7 +18,7 @@ use std::{
 };
 
 use self::{
-    error::is_transport_failure,
+    error::{is_transport_failure, is_unknown_to_older_node},
     nodes::{Miss, Nodes, Route},
 };
 use crate::{
@@ -463,6 +463,24 @@ impl Retries<'_> {
         self.timeouts.per_try.min(self.time_left())
     }
 
+    /// A follower of release 0.4.0 refuses a method that it lacks, although an upgraded leader would serve it. Returns
+    /// the redirect that such a follower should have sent.
+    async fn redirect_of_older_follower(&self, route: &Route, refusal: &Status) -> Option<Status> {
+        // A client that asks for forwarding cannot reach the leader.
+        if !is_unknown_to_older_node(refusal) || route.asks_to_forward {
+            return None;
+        }
+        let mut meta = Grpc::new(self.client.nodes().channel(route).ok()?);
+        let answer = timeout(self.attempt_limit(), meta.status(rpc::StatusRequest {})).await;
+        let node = answer.ok()?.ok()?.into_inner();
+        if node.leader == Some(node.node) || node.leader_address.is_empty() {
+            return None;
+        }
+        let mut redirect = Status::unavailable("this meta node is not the leader");
+        redirect.metadata_mut().insert(LEADER_KEY, node.leader_address.parse().ok()?);
+        Some(redirect)
+    }
+
     /// Waits before the next retry. Returns the error instead if it is permanent or the deadline is too close.
     async fn back_off(
         &mut self,
@@ -471,6 +489,8 @@ impl Retries<'_> {
         stage: Stage,
     ) -> Result<(), MetaError> {
         let client = self.client;
+        let status =
+            Box::pin(self.redirect_of_older_follower(route, &status)).await.unwrap_or(status);
         client.refused(route, &status);
         let (Stage::Confirmation { is_silent } | Stage::Call { is_silent }) = stage;
         let is_sent = matches!(stage, Stage::Call { .. });

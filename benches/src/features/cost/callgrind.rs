@@ -24,7 +24,7 @@ pub(super) type Counts = [f64; 4];
 /// with requests.
 const LAUNCHER: &str = r#"#!/bin/sh
 here=${0%/*}
-[ "$1" != meta ] || exec "$here/tidewater" "$@"
+case $1 in meta | volume | snapshot) exec "$here/tidewater" "$@" ;; esac
 export GLIBC_TUNABLES=glibc.cpu.x86_rep_movsb_threshold=0x40000000:glibc.cpu.x86_rep_stosb_threshold=0x40000000
 exec valgrind --quiet --tool=callgrind --instr-atstart=no --fair-sched=yes --cache-sim=yes --collect-systime=yes \
   --vgdb-poll=500 --separate-threads=yes --toggle-collect='*::Shard::tick' --collect-atstart=yes \

@@ -137,10 +137,8 @@ meta! {
         set_server(SetServerRequest) -> Empty;
         remove_server(RemoveServerRequest) -> Empty;
         finish_restore(FinishRestoreRequest) -> Empty;
-        create_volume(CreateVolumeRequest) -> Volume;
         list_volumes(ListVolumesRequest) -> ListVolumesReply;
         get_volume(GetVolumeRequest) -> Volume;
-        resize_volume(ResizeVolumeRequest) -> Volume;
         rename_volume(RenameVolumeRequest) -> Volume;
         delete_volume(DeleteVolumeRequest) -> Volume;
         restore_volume(RestoreVolumeRequest) -> Volume;

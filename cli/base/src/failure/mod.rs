@@ -129,7 +129,7 @@ impl From<MetaError> for Failure {
                 failure.hint("delete volumes, or raise the cap with `tidewater quota set`")
             }
             MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
-            MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
+            MetaCode::Unsupported => failure.hint("`tidewater cluster upgrade status` shows which servers are upgraded"),
             MetaCode::NotFound => failure.hint(where_to_look(error.reason)),
             MetaCode::Exists => failure.hint("use the existing object or choose another name"),
             MetaCode::Conflict => failure.hint(

@@ -275,7 +275,10 @@ async fn grow(
 ) -> Result<(), Failure> {
     context
         .cluster
-        .resize_volume(rpc::ResizeVolumeRequest { name: name.to_owned(), size_bytes })
+        .resize_volume(rpc::ResizeVolumeRequest {
+            name: name.to_owned(),
+            size: Some(rpc::resize_volume_request::Size::TotalBytes(size_bytes)),
+        })
         .await?;
     let grown = async {
         while volume.info().size_bytes < size_bytes {

@@ -2,18 +2,18 @@
 
 use std::{collections::BTreeSet, error::Error as _, fs};
 
-use bytes::{Buf as _, BufMut as _, Bytes};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use tidewater_proto::{
+    meta_client::MetaError,
+    reason::Reason,
     rpc::{self, meta_client::MetaClient, watch_request::Filter},
     tls::Role,
 };
 use tokio::net::TcpStream;
 use tonic::{
-    Code, Request, Status,
+    Code, Request,
     client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     transport::{Channel, Endpoint},
 };
 
@@ -21,25 +21,31 @@ use super::{
     callers::{Caller, Callers, Kind, OTHER, OWN, READABLE},
     site::Site,
 };
-use crate::markdown::{files, root};
+use crate::{
+    markdown::{files, root},
+    raw_codec::Raw,
+};
+
+/// A method of release 0.4.0 that this release lacks.
+const REMOVED: &str = "Meta/CreateVolume";
 
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status MetaProbes/ProbeMeta"),
     (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection Backups/ListStandbyProblems"),
     (&[Role::Admin, Role::Program], "Backups/ReportSchedule Backups/ForgetRepository"),
-    (&[Role::Admin, Role::Server], "Clients/SyncClients Clients/ForgetClient"),
-    (&[Role::Admin, Role::Server, Role::Viewer], "Clients/ListClients"),
-    (&Role::ALL, "Policies/ListPolicies Policies/ListPolicyVolumes"),
-    (&[Role::Admin], "Policies/SetPolicy Policies/DeletePolicy Policies/AssignPolicy"),
-    (&[Role::Admin, Role::Server], "Policies/RecordPolicyBackup"),
+    (&[Role::Admin, Role::Server], "Attachments/SyncClients Attachments/ForgetClient"),
+    (&[Role::Admin, Role::Server, Role::Viewer], "Attachments/ListClients"),
+    (&Role::ALL, "Backups/ListPolicies Backups/ListPolicyVolumes"),
+    (&[Role::Admin], "Backups/SetPolicy Backups/DeletePolicy Backups/AssignPolicy"),
+    (&[Role::Admin, Role::Server], "Backups/RecordPolicyBackup"),
     (&Role::ALL, "Certificates/RenewCertificate"),
     (&[Role::Admin], "Certificates/SetIssuer Certificates/GetIssuer Certificates/IssueCertificate"),
     (&[Role::Admin], "Certificates/ListCertificates Certificates/RevokeCertificates"),
     (&[Role::Admin], "Certificates/ListCertificateHolders"),
     (&[Role::Admin, Role::Server], "Certificates/OfferIssuerKey"),
-    (&[Role::Admin], "Logins/CreateLoginLink Logins/RecordConsoleAction"),
-    (&[Role::Admin, Role::Server, Role::Viewer], "Logins/RedeemLoginLink"),
+    (&[Role::Admin], "Certificates/CreateLoginLink Certificates/RecordConsoleAction"),
+    (&[Role::Admin, Role::Server, Role::Viewer], "Certificates/RedeemLoginLink"),
     (&[Role::Server], "Certificates/SignRecorded"),
     (&Role::ALL, "Revocations/SyncRevocations"),
     (&[Role::Admin, Role::Server], "Revocations/PublishRevocations"),
@@ -54,25 +60,25 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (
         &[Role::Admin],
         "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
-         Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
+         Meta/FinishRestore Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary
-         Force/PlanForce Force/ForceSegments
+         Maintenance/PlanForce Maintenance/ForceSegments
          Hosts/StartHostMaintenance Hosts/EndHostMaintenance
          Hosts/BeginHostRemoval Hosts/ContinueHostRemoval Hosts/CancelHostRemoval
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport Jobs/CheckImportSpace
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
-         Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
-         JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
-         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota Sizes/GrowVolume Sizes/CreateSizedClone
-         Layout/SetDefaultReplicas
-         Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
+         Volumes/StartMigration Volumes/PauseMigration Volumes/ResumeMigration Volumes/RollBackMigration
+         Certificates/CreateJoinToken Certificates/ListJoinTokens Certificates/DeleteJoinToken
+         Volumes/SetVolumeLimits Volumes/SetQuota
+         Volumes/CreateVolume Volumes/CloneSnapshot Volumes/ResizeVolume Volumes/SetDefaultReplicas
+         Volumes/SetReplicas Volumes/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Standbys/PrepareStandby Standbys/ExpectStandby Standbys/BeginStandbyUpdate Standbys/CommitStandbys
-         Standbys/PromoteStandbys Keys/CreateEncryptedVolume Keys/SetKeys
+         Standbys/PromoteStandbys Keys/SetKeys
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
          Predictions/SetFollowing Predictions/FollowNow
-         Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
+         Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
     ),
     (
@@ -87,15 +93,15 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (
         &[Role::Admin, Role::Server, Role::Viewer],
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
-         Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
+         Meta/ListEvents Meta/Watch Volumes/ListMigrations Volumes/GetMigration Upgrades/GetUpgradeStatus
          Hosts/GetHostNames Hosts/ListHosts
          Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
-         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
+         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
          Console/GetSummary Console/SearchVolumes Console/GetVolumeDetail Console/SearchPrograms
-         Console/SearchEvents Console/GetOutlook Quotas/ListQuotas Predictions/GetLocality
-         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
+         Console/SearchEvents Console/GetOutlook Volumes/ListQuotas Predictions/GetLocality
+         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Predictions/ListSpaceForecasts
          Health/GetHealth Health/ListVolumeHealth",
     ),
 ];
@@ -141,13 +147,13 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Attach", AttachRequest { volume: format!("{name}@s"), reads_snapshots: true }),
         call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
         call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
-        call!("Clients/SyncClients", SyncClientsRequest { volume: name }),
-        call!("Clients/ListClients", ListClientsRequest { volume: name }),
-        call!("Clients/ForgetClient", ForgetClientRequest { volume: name }),
+        call!("Attachments/SyncClients", SyncClientsRequest { volume: name }),
+        call!("Attachments/ListClients", ListClientsRequest { volume: name }),
+        call!("Attachments/ForgetClient", ForgetClientRequest { volume: name }),
         call!("Jobs/ListJobs", ListJobsRequest { volume: name }),
         call!("Jobs/CancelJob", CancelJobRequest { id: format!("rollback-v{volume}") }),
         call!("Backups/RecordBackup", RecordBackupRequest { volume: volume }),
-        call!("Policies/RecordPolicyBackup", RecordPolicyBackupRequest { volume: volume }),
+        call!("Backups/RecordPolicyBackup", RecordPolicyBackupRequest { volume: volume }),
         call!("Backups/ExpectBackups", ExpectBackupsRequest { volume: name }),
         call!("Standbys/PrepareStandby", PrepareStandbyRequest { volume: standby }),
         call!("Standbys/ExpectStandby", ExpectStandbyRequest { volume: name }),
@@ -216,43 +222,6 @@ fn methods() -> BTreeSet<String> {
     found
 }
 
-/// Passes encoded messages through.
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Vec<u8>;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-}
-
 pub(super) fn channel(site: &Site, caller: &Caller) -> Channel {
     let address = site.metas[0];
     let caller = caller.clone();
@@ -271,6 +240,8 @@ enum CallOutcome {
     Denied,
     Unauthenticated,
     Disconnected,
+    /// The caller is told to upgrade.
+    Unknown,
 }
 
 async fn call(channel: &Channel, method: &str, request: Vec<u8>) -> CallOutcome {
@@ -282,6 +253,10 @@ async fn call(channel: &Channel, method: &str, request: Vec<u8>) -> CallOutcome 
         Err(status) if status.code() == Code::PermissionDenied => CallOutcome::Denied,
         Err(status) if status.code() == Code::Unauthenticated => CallOutcome::Unauthenticated,
         Err(status) if status.code() == Code::Unimplemented => panic!("{method}: {status}"),
+        Err(status) if MetaError::from(&status).reason == Reason::UnknownMethod => {
+            assert_eq!(status.code(), Code::FailedPrecondition, "{method}: {status}");
+            CallOutcome::Unknown
+        }
         Ok(_) | Err(_) => CallOutcome::Allowed,
     }
 }
@@ -321,7 +296,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     let listed: BTreeSet<_> = rows.iter().map(|(method, _)| (*method).to_owned()).collect();
     let unmatched: Vec<_> = methods().symmetric_difference(&listed).cloned().collect();
     assert!(unmatched.is_empty(), "EXPECTED and the .proto files differ in {unmatched:?}");
-    rows.push(("Meta/NotYetWritten", &[]));
+    rows.push((REMOVED, &[]));
 
     let Objects { own, other, .. } = objects;
     let forbidden = scoped(other, own);
@@ -329,6 +304,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         let shared = channel(site, caller);
         for &(method, roles) in &rows {
             let expected = match caller.kind {
+                Kind::Valid(_) if method == REMOVED => CallOutcome::Unknown,
                 Kind::Valid(role) if roles.contains(&role) => CallOutcome::Allowed,
                 Kind::Valid(Role::Program) if forbidden.iter().any(|(m, _)| *m == method) => {
                     continue;
@@ -353,7 +329,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         // An empty name would list everybody's.
         ("Failovers/ListSupervisedPrograms", Vec::new()),
         ("Snapshots/ListSnapshots", Vec::new()),
-        ("Clients/ListClients", Vec::new()),
+        ("Attachments/ListClients", Vec::new()),
         (
             "Jobs/CancelJob",
             rpc::CancelJobRequest { id: "drain-s1".into(), force: false }.encode_to_vec(),
@@ -384,7 +360,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
 /// The methods that a read-only grant allows, whoever holds the session. `Attach` and `Detach` depend on the request.
 const READS: &str = "Meta/GetVolume Meta/GetAttachment Meta/FindSegment Meta/ListSegments Meta/Watch Keys/GetKeys
     Jobs/ListJobs Tiering/GetHeatMap Snapshots/ListSnapshots Snapshots/GetSnapshot Health/ListVolumeHealth
-    Erasure/ListCodingStatus Attachments/GetAncestor Clients/SyncClients Clients/ListClients";
+    Erasure/ListCodingStatus Attachments/GetAncestor Attachments/SyncClients Attachments/ListClients";
 
 pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Objects) {
     let Objects { own, readable, .. } = objects;

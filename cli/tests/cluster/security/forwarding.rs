@@ -7,7 +7,10 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tidewater_cli::harness::wait_until;
 use tidewater_proto::{
     meta_client::forwarding::FORWARDED_TO,
-    rpc::{self, forwarding_client::ForwardingClient, meta_client::MetaClient},
+    rpc::{
+        self, forwarding_client::ForwardingClient, meta_client::MetaClient,
+        volumes_client::VolumesClient,
+    },
     tls::{Role, key_pair_files},
 };
 use tokio::{net::TcpStream, runtime::Runtime};
@@ -119,9 +122,10 @@ impl Stage {
         let created = self.answer(async || {
             let channel = self.channel(FOLLOWER, self.callers.with_role(Role::Admin));
             let name = "forwarded".to_owned();
-            let request =
+            let volume =
                 rpc::CreateVolumeRequest { name, size_bytes: 1 << 20, ..Default::default() };
-            MetaClient::new(channel).create_volume(request).await.map(drop)
+            let request = rpc::NewVolumeRequest { volume: Some(volume), ..Default::default() };
+            VolumesClient::new(channel).create_volume(request).await.map(drop)
         });
         assert!(matches!(created, Ok(()) | Err(Code::AlreadyExists)), "{created:?}");
         self.site.until("alice", "event list -o jsonl", |ran| {

@@ -236,11 +236,8 @@ async fn begin(
                 replicas,
                 ..rpc::CreateVolumeRequest::default()
             };
-            let cluster = &backend.cluster;
-            let created = match &order.secret {
-                Some(secret) => cluster.create_encrypted_volume(request, Vec::new(), secret).await,
-                None => cluster.create_volume(request).await,
-            };
+            let secret = order.secret.as_ref();
+            let created = backend.cluster.create_volume_with(request, Vec::new(), secret).await;
             return created.map_err(|error| of_meta(&format!("create {:?}", order.id), &error));
         }
         Some(Source::Snapshot(source)) => {
@@ -258,6 +255,7 @@ async fn begin(
         volume: snapshot.volume,
         snapshot: snapshot.name,
         name: name.to_owned(),
+        size_bytes: None,
     };
     backend.cluster.clone_snapshot(request).await.map_err(|error| of_meta(&action, &error))
 }
@@ -332,7 +330,8 @@ async fn grow(backend: &Backend, volume: &rpc::Volume, size_bytes: u64) -> Resul
     if volume.size_bytes >= size_bytes {
         return Ok(volume.size_bytes);
     }
-    let request = rpc::ResizeVolumeRequest { name: volume.name.clone(), size_bytes };
+    let size = Some(rpc::resize_volume_request::Size::TotalBytes(size_bytes));
+    let request = rpc::ResizeVolumeRequest { name: volume.name.clone(), size };
     let resized = backend.cluster.resize_volume(request).await;
     resized.map_err(|error| of_meta(&format!("resize volume {:?}", volume.name), &error))?;
     Ok(size_bytes)

@@ -12,7 +12,7 @@ use std::{
 use futures::{StreamExt as _, stream};
 use tidewater_proto::{
     meta_client::{CallTimeouts, MetaError},
-    rpc::{self, clients_client::ClientsClient},
+    rpc::{self, attachments_client::AttachmentsClient},
 };
 use tokio::{
     sync::{Mutex, Notify},
@@ -72,7 +72,7 @@ impl StateStore {
         }
         let call = |channel| {
             let request = request.clone();
-            async move { ClientsClient::new(channel).sync_clients(request).await }
+            async move { AttachmentsClient::new(channel).sync_clients(request).await }
         };
         let reply = shared_meta::client(&self.endpoints)?.call_service(timeouts, call).await?;
         if self.with_record(export, |record| record.merge(&request, &reply)) {

@@ -115,10 +115,8 @@ meta! {
         report_deleted(ReportDeletedRequest) -> Empty;
         report_copies(ReportCopiesRequest) -> Empty;
         finish_restore(FinishRestoreRequest) -> Empty;
-        create_volume(CreateVolumeRequest) -> Volume;
         list_volumes(ListVolumesRequest) -> ListVolumesReply;
         get_volume(GetVolumeRequest) -> Volume;
-        resize_volume(ResizeVolumeRequest) -> Volume;
         rename_volume(RenameVolumeRequest) -> Volume;
         delete_volume(DeleteVolumeRequest) -> Volume;
         restore_volume(RestoreVolumeRequest) -> Volume;

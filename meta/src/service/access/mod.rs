@@ -94,10 +94,10 @@ where
         }
         // A caller that is refused below must not learn the names of processes.
         if membership::is_announced_to(&request)
-            && let Err(failure) =
-                upgrade::check_raised(&self.consensus, &self.warnings, request.uri().path())
+            && let Err(status) =
+                upgrade::check_served(&self.consensus, &self.warnings, request.uri().path())
         {
-            return Box::pin(async move { Ok(Status::from(failure).into_http()) });
+            return Box::pin(async move { Ok(status.into_http()) });
         }
         let (identity, chain) = match request.extensions().get::<Sender>().cloned() {
             Some(Sender { caller: Caller::Trusted, .. }) => {

@@ -1,4 +1,4 @@
-//! The access rule of every gRPC method. Under TLS, a method without a rule is denied.
+//! The access rule of every gRPC method. A method without a rule is refused, also without TLS.
 
 use tidewater_proto::{rpc, tls::Role};
 
@@ -65,11 +65,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "ReportActive" | "ReportDeleted" | "ReportCopies") => only(SERVER),
         ("Meta", "SetServer" | "RemoveServer" | "FinishRestore") => only(ADMIN),
         ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
-        ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
-        ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
-        ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
+        ("Meta", "RenameVolume" | "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary") => only(ADMIN),
-        ("Force", "PlanForce" | "ForceSegments") => only(ADMIN),
         ("Meta", "RemoveProgram") => {
             or_program!(ADMIN, |s, r: RemoveProgramRequest| s.remove_program(&r))
         }
@@ -117,6 +114,16 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "CreateTemporarySnapshot") => {
             or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))
         }
+        // The handler stores nothing for a read-only grant.
+        ("Attachments", "SyncClients") => {
+            or_program!(USE, |s, r: SyncClientsRequest| s.keys(&r.volume))
+        }
+        ("Attachments", "ListClients") => {
+            or_program!(READ, |s, r: ListClientsRequest| s.keys(&r.volume))
+        }
+        ("Attachments", "ForgetClient") => {
+            or_program!(USE, |s, r: ForgetClientRequest| s.volume(&r.volume))
+        }
 
         ("Backups", "RecordBackup") => {
             or_program!(USE, |s, r: RecordBackupRequest| s.volume_id(r.volume))
@@ -127,6 +134,12 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         // The handlers limit these to a program's own schedules and granted volumes.
         ("Backups", "ReportSchedule" | "ForgetRepository") => only(&[Role::Admin, Role::Program]),
         ("Backups", "ListStandbyProblems") => only(ANY),
+        ("Backups", "SetPolicy" | "DeletePolicy" | "AssignPolicy") => only(ADMIN),
+        // The handlers limit these to a program's granted volumes.
+        ("Backups", "ListPolicies" | "ListPolicyVolumes") => only(ANY),
+        ("Backups", "RecordPolicyBackup") => {
+            or_program!(USE, |s, r: RecordPolicyBackupRequest| s.volume_id(r.volume))
+        }
 
         ("Certificates", "SetIssuer" | "GetIssuer" | "IssueCertificate") => only(ADMIN),
         ("Certificates", "ListCertificates" | "RevokeCertificates") => only(ADMIN),
@@ -135,23 +148,12 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Certificates", "RenewCertificate") => only(ANY),
         ("Certificates", "OfferIssuerKey") => only(USE),
         ("Certificates", "SignRecorded") => only(SERVER),
-
-        // The handler stores nothing for a read-only grant.
-        ("Clients", "SyncClients") => {
-            or_program!(USE, |s, r: SyncClientsRequest| s.keys(&r.volume))
-        }
-        ("Clients", "ListClients") => {
-            or_program!(READ, |s, r: ListClientsRequest| s.keys(&r.volume))
-        }
-        ("Clients", "ForgetClient") => {
-            or_program!(USE, |s, r: ForgetClientRequest| s.volume(&r.volume))
-        }
+        ("Certificates", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
+        ("Certificates", "CreateLoginLink" | "RecordConsoleAction") => only(ADMIN),
+        ("Certificates", "RedeemLoginLink") => only(READ),
 
         ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
         ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
-
-        ("Logins", "CreateLoginLink" | "RecordConsoleAction") => only(ADMIN),
-        ("Logins", "RedeemLoginLink") => only(READ),
 
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => {
@@ -186,43 +188,23 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Jobs", "FinishImport" | "CheckImportSpace") => only(ADMIN),
 
-        ("JoinTokens", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
-
         // Whoever replaces the slots can make a volume and all its snapshots unreadable.
-        ("Keys", "CreateEncryptedVolume" | "SetKeys") => only(ADMIN),
+        ("Keys", "SetKeys") => only(ADMIN),
         ("Keys", "GetKeys") => or_program!(USE, |s, r: GetVolumeRequest| s.keys(&r.name)),
         ("Keys", "SyncKeys") => only(SERVER),
-
-        // A program must not raise its own limits.
-        ("Limits", "SetVolumeLimits" | "CreateLimitedVolume") => only(ADMIN),
-        ("Layout", "SetDefaultReplicas") => only(ADMIN),
-        ("Quotas", "SetQuota") => only(ADMIN),
-        ("Quotas", "ListQuotas") => only(READ),
 
         ("Hosts", "GetHostNames" | "ListHosts") => only(READ),
         ("Hosts", "StartHostMaintenance" | "EndHostMaintenance") => only(ADMIN),
         ("Hosts", "BeginHostRemoval" | "ContinueHostRemoval" | "CancelHostRemoval") => only(ADMIN),
 
-        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") | ("Outages", "CheckOutage") => {
-            only(ADMIN)
-        }
+        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
+        ("Maintenance", "PlanForce" | "ForceSegments") => only(ADMIN),
 
-        ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
-        ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
-        ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
-        ("Pins", "UnpinVolume") => only(ADMIN),
-
-        ("Policies", "SetPolicy" | "DeletePolicy" | "AssignPolicy") => only(ADMIN),
-        // The handlers limit these to a program's granted volumes.
-        ("Policies", "ListPolicies" | "ListPolicyVolumes") => only(ANY),
-        ("Policies", "RecordPolicyBackup") => {
-            or_program!(USE, |s, r: RecordPolicyBackupRequest| s.volume_id(r.volume))
-        }
+        ("Outages", "CheckOutage") => only(ADMIN),
 
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
-        ("Predictions", "GetLocality") => only(READ),
-        ("PredictReports", "GetPredictReport") => only(READ),
+        ("Predictions", "GetLocality" | "GetPredictReport" | "ListSpaceForecasts") => only(READ),
         ("Predictions", "SetPredictSettings" | "RetrainModels" | "SetFollowing") => only(ADMIN),
         ("Predictions", "ApproveDecision" | "VetoDecision" | "FollowNow") => only(ADMIN),
 
@@ -241,7 +223,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Snapshots", "DeleteSnapshot") => {
             or_program!(ADMIN, |s, r: DeleteSnapshotRequest| s.delete_snapshot(&r))
         }
-        ("Snapshots", "CloneSnapshot" | "SetSnapshotSchedule") => only(ADMIN),
+        ("Snapshots", "SetSnapshotSchedule") => only(ADMIN),
         ("Snapshots", "ListSnapshotSchedules") => only(READ),
         ("Snapshots", "ReportSnapshots") => only(SERVER),
         ("Snapshots", "ListSnapshots") => {
@@ -253,8 +235,6 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Snapshots", "FinishRollback" | "FinishFlatten") => {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
-
-        ("Space", "ListSpaceForecasts") => only(READ),
 
         ("Standbys", "ListStandbys" | "ListProtection") => only(ANY),
         ("Standbys", "PrepareStandby") => {
@@ -289,6 +269,17 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Upgrades", "GetUpgradeStatus") => only(READ),
         ("Upgrades", "FinalizeUpgrade") => only(ADMIN),
+
+        ("Volumes", "CreateVolume" | "CloneSnapshot" | "ResizeVolume") => only(ADMIN),
+        // A program must not raise its own limits.
+        ("Volumes", "SetVolumeLimits") => only(ADMIN),
+        ("Volumes", "SetDefaultReplicas") => only(ADMIN),
+        ("Volumes", "SetQuota") => only(ADMIN),
+        ("Volumes", "ListQuotas") => only(READ),
+        ("Volumes", "ListMigrations" | "GetMigration") => only(READ),
+        ("Volumes", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
+        ("Volumes", "RollBackMigration" | "SetReplicas") => only(ADMIN),
+        ("Volumes", "UnpinVolume") => only(ADMIN),
 
         _ => return None,
     })

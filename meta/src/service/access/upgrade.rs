@@ -1,5 +1,10 @@
-//! Refuses calls until the leader has raised an old cluster's feature level, so that no other handler sees such a level.
+//! Refuses the calls of other releases that this one lacks. Also refuses calls until the leader has raised an old
+//! cluster's feature level, so that no other handler sees such a level.
 
+use tidewater_proto::reason::Reason;
+use tonic::Status;
+
+use super::rules;
 use crate::{
     consensus::{Consensus, Failure, Reply},
     diagnosis::{Finding, Warnings},
@@ -29,8 +34,28 @@ fn precedes_raise(path: &str) -> bool {
     )
 }
 
+/// Fails if this release has no method at `path`, or if the method must wait for the raise.
+pub(super) fn check_served(
+    consensus: &Consensus,
+    warnings: &Warnings,
+    path: &str,
+) -> Result<(), Status> {
+    if rules::of(path).is_some() {
+        return Ok(check_raised(consensus, warnings, path)?);
+    }
+    // During an upgrade, the leader may run the caller's release.
+    consensus.check_leads()?;
+    let release = env!("CARGO_PKG_VERSION");
+    let message = format!(
+        "the meta leader runs release {release}, which has no call {path}: upgrade the client to that release, or \
+         the meta nodes if the client is newer"
+    );
+    // On `Unimplemented`, the CLI of 0.4.0 would assume an empty result, and continue.
+    Err(Reason::UnknownMethod.attach_to(Status::failed_precondition(message)))
+}
+
 /// Fails with a retryable error if the method at `path` must wait for the raise.
-pub(super) fn check_raised(consensus: &Consensus, warnings: &Warnings, path: &str) -> Reply<()> {
+fn check_raised(consensus: &Consensus, warnings: &Warnings, path: &str) -> Reply<()> {
     if !consensus.live.awaits_raise() || precedes_raise(path) {
         return Ok(());
     }

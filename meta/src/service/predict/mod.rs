@@ -11,9 +11,9 @@ use self::{
     decisions::{approve_decision, get_decision, list_decisions, veto_decision},
     forecasts::{get_forecast, list_backtests, list_scores},
     locality::{follow_now, get_locality},
-    status::get_predict_status,
+    status::{get_predict_report, get_predict_status},
 };
-use super::{unary_service, wire::actor};
+use super::{space, unary_service, wire::actor};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     predict::affinity::Affinity,
@@ -24,8 +24,6 @@ use crate::{
         predict::{Choices, Mode, Op},
     },
 };
-
-pub(super) use self::status::get_predict_report;
 
 unary_service! {
     predictions_server::Predictions, predictions_server::PredictionsServer<Service>;
@@ -42,6 +40,8 @@ unary_service! {
     get_decision(consensus; DecisionRequest) -> Decision;
     approve_decision(consensus, fleet, telemetry; DecisionRequest) -> Decision;
     veto_decision(consensus; DecisionRequest) -> Decision;
+    get_predict_report(consensus; PredictReportRequest) -> PredictReport;
+    list_space_forecasts(consensus, fleet; Empty) -> ListSpaceForecastsReply in space;
 }
 
 fn affinity(terms: Affinity) -> rpc::AffinityScore {

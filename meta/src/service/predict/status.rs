@@ -126,7 +126,7 @@ fn waiting_for(state: &ClusterState, status: &rpc::PredictStatus) -> Vec<String>
     conditions.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text).collect()
 }
 
-pub(crate) async fn get_predict_report(
+pub(super) async fn get_predict_report(
     consensus: &Consensus,
     request: rpc::PredictReportRequest,
 ) -> Reply<rpc::PredictReport> {

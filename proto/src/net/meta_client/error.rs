@@ -127,8 +127,11 @@ impl From<&Status> for MetaError {
             && matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
         match HandshakeError::behind(status) {
             Some(error) => Self::new(code, error.to_string()).because(reason),
-            // Under TLS, a meta node denies a method of a later release before it looks for the handler.
-            None if is_denial && reason == Reason::UnknownMethod => {
+            None if is_unknown_to_older_node(status) => {
+                let message = "the meta leader runs an older release, which lacks this call: upgrade the meta nodes first";
+                Self::new(MetaCode::Unsupported, message).because(Reason::UnknownMethod)
+            }
+            None if reason == Reason::UnknownMethod => {
                 Self::new(MetaCode::Unsupported, text).because(reason)
             }
             None if is_denial => {
@@ -137,6 +140,14 @@ impl From<&Status> for MetaError {
             None => Self::new(code, text).because(reason),
         }
     }
+}
+
+/// Returns whether a meta node of release 0.4.0 lacks the method. Under TLS, such a node denies the call before it looks
+/// for the handler.
+pub(super) fn is_unknown_to_older_node(status: &Status) -> bool {
+    let is_denied_as_unknown = status.code() == Code::PermissionDenied
+        && Reason::sent_with(status) == Reason::UnknownMethod;
+    !is_transport_failure(status) && (status.code() == Code::Unimplemented || is_denied_as_unknown)
 }
 
 /// Returns whether tonic produced `status` for a broken connection or stream. Its code then says nothing about the

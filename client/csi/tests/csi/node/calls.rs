@@ -195,6 +195,7 @@ fn xfs_grows_online_and_a_larger_clone_mounts_beside_it() {
         volume: volume.id.clone(),
         snapshot: "s".to_owned(),
         name: clone.id.clone(),
+        size_bytes: None,
     };
     cluster.block_on(control.clone_snapshot(request)).unwrap();
     clone.resize(&cluster, 640 * MIB);

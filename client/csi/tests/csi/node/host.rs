@@ -127,7 +127,8 @@ impl Volume {
     }
 
     pub(super) fn resize(&self, cluster: &Cluster, size_bytes: u64) {
-        let request = rpc::ResizeVolumeRequest { name: self.id.clone(), size_bytes };
+        let size = Some(rpc::resize_volume_request::Size::TotalBytes(size_bytes));
+        let request = rpc::ResizeVolumeRequest { name: self.id.clone(), size };
         cluster.block_on(cluster.control().resize_volume(request)).unwrap();
     }
 
