@@ -3,7 +3,7 @@
 use tidewater_proto::{
     feature_level::RELEASE_0_5,
     ids::VolumeId,
-    rpc::{self, ClientState, clients_server},
+    rpc::{self, ClientState},
 };
 
 use super::{access, keys};

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     record::{SegmentRecord, SetChange},
-    rpc::{self, ForceAction, force_server},
+    rpc::{self, ForceAction},
 };
 use tokio::time::timeout;
 

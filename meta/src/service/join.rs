@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
     reason::Reason,
-    rpc::{self, join_request::Step, join_tokens_server},
+    rpc::{self, join_request::Step},
     tls::{self, join::SEALED_BYTES_MAX},
 };
 use tonic::Status;

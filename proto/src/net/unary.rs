@@ -156,93 +156,81 @@ mod tests {
 
     use super::*;
     use crate::rpc::{
-        Empty, ExpectBackupsRequest, ForgetRepositoryRequest, ListStandbyProblemsReply,
-        RecordBackupRequest, ScheduleReport,
-        backups_client::BackupsClient,
-        backups_server::{Backups, BackupsServer},
+        Empty, GetVolumeRequest, SyncKeysReply, SyncKeysRequest, VolumeKeys,
+        keys_client::KeysClient,
+        keys_server::{Keys, KeysServer},
     };
 
     /// Returns each request's volume and caller, as reply metadata or as an error.
     struct Echo;
 
     #[tonic::async_trait]
-    impl Backups for Echo {
-        async fn record_backup(&self, request: Request<RecordBackupRequest>) -> Reply<Empty> {
+    impl Keys for Echo {
+        async fn set_keys(&self, request: Request<VolumeKeys>) -> Reply<Empty> {
             Err(Status::not_found(format!("v{}", request.get_ref().volume)))
         }
 
-        async fn expect_backups(&self, request: Request<ExpectBackupsRequest>) -> Reply<Empty> {
-            let mut reply = Response::new(Empty {});
-            reply.metadata_mut().insert("volume", request.get_ref().volume.parse().unwrap());
+        async fn get_keys(&self, request: Request<GetVolumeRequest>) -> Reply<VolumeKeys> {
+            let mut reply = Response::new(VolumeKeys::default());
+            reply.metadata_mut().insert("volume", request.get_ref().name.parse().unwrap());
             if let Some(caller) = request.metadata().get("caller") {
                 reply.metadata_mut().insert("caller", caller.clone());
             }
             Ok(reply)
         }
 
-        async fn report_schedule(&self, _: Request<ScheduleReport>) -> Reply<Empty> {
-            unreachable!("no test reports a schedule")
-        }
-
-        async fn list_standby_problems(
-            &self,
-            _: Request<Empty>,
-        ) -> Reply<ListStandbyProblemsReply> {
-            unreachable!("no test lists standbys")
-        }
-
-        async fn forget_repository(&self, _: Request<ForgetRepositoryRequest>) -> Reply<Empty> {
-            unreachable!("no test forgets a repository")
+        async fn sync_keys(&self, _: Request<SyncKeysRequest>) -> Reply<SyncKeysReply> {
+            unreachable!("no test synchronises keys")
         }
     }
 
-    const EXPECT_BACKUPS: &str = "/tidewater.v1.Backups/ExpectBackups";
+    const GET_KEYS: &str = "/tidewater.v1.Keys/GetKeys";
 
-    fn expectation(volume: &str) -> Request<ExpectBackupsRequest> {
-        Request::new(ExpectBackupsRequest { volume: volume.to_owned(), every_ms: 1 })
+    fn lookup(volume: &str) -> Request<GetVolumeRequest> {
+        Request::new(GetVolumeRequest { name: volume.to_owned() })
     }
 
     #[tokio::test]
     async fn messages_metadata_and_errors_pass_in_both_directions() {
-        let mut client = BackupsClient::new(BackupsServer::new(Echo));
-        let mut request = expectation("db");
+        let mut client = KeysClient::new(KeysServer::new(Echo));
+        let mut request = lookup("db");
         request.metadata_mut().insert("caller", "alice".parse().unwrap());
-        let reply = client.expect_backups(request).await.unwrap();
+        let reply = client.get_keys(request).await.unwrap();
         assert_eq!(reply.metadata().get("volume").unwrap(), "db");
         assert_eq!(reply.metadata().get("caller").unwrap(), "alice");
 
-        let request = RecordBackupRequest { volume: 7, ..Default::default() };
-        let error = client.record_backup(request).await.unwrap_err();
+        let request = VolumeKeys { volume: 7, ..Default::default() };
+        let error = client.set_keys(request).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::NotFound, "v7"));
     }
 
     /// Released clients use tonic's own codec.
     #[tokio::test]
     async fn a_client_with_the_prost_codec_is_served() {
-        let mut client = client::Grpc::new(BackupsServer::new(Echo));
-        let path = http::uri::PathAndQuery::from_static(EXPECT_BACKUPS);
-        let reply: Reply<Empty> =
-            client.unary(expectation("db"), path, ProstCodec::default()).await;
+        let mut client = client::Grpc::new(KeysServer::new(Echo));
+        let path = http::uri::PathAndQuery::from_static(GET_KEYS);
+        let reply: Reply<VolumeKeys> =
+            client.unary(lookup("db"), path, ProstCodec::default()).await;
         assert_eq!(reply.unwrap().metadata().get("volume").unwrap(), "db");
     }
 
     #[tokio::test]
     async fn a_malformed_message_is_an_internal_error() {
         let truncated = || Bytes::from_static(b"\x0a\x05db");
-        let mut client = client::Grpc::new(BackupsServer::new(Echo));
-        let reply = call(&mut client, EXPECT_BACKUPS, Request::new(truncated())).await;
+        let mut client = client::Grpc::new(KeysServer::new(Echo));
+        let reply = call(&mut client, GET_KEYS, Request::new(truncated())).await;
         assert_eq!(reply.unwrap_err().code(), Code::Internal);
 
-        let reply = decode_reply::<ExpectBackupsRequest>(Ok(Response::new(truncated())));
+        let reply = decode_reply::<GetVolumeRequest>(Ok(Response::new(truncated())));
         assert_eq!(reply.unwrap_err().code(), Code::Internal);
     }
 
     #[tokio::test]
     async fn the_request_size_limit_applies() {
-        let server = BackupsServer::new(Echo).max_decoding_message_size(64);
-        let mut client = BackupsClient::new(server);
-        client.expect_backups(expectation(&"v".repeat(60))).await.unwrap();
-        let error = client.expect_backups(expectation(&"v".repeat(61))).await.unwrap_err();
+        let server = KeysServer::new(Echo).max_decoding_message_size(64);
+        let mut client = KeysClient::new(server);
+        client.get_keys(lookup(&"v".repeat(62))).await.unwrap();
+        let error = client.get_keys(lookup(&"v".repeat(63))).await.unwrap_err();
         assert_eq!(error.code(), Code::OutOfRange);
     }
 }

@@ -273,8 +273,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Volumes", "CreateVolume" | "CloneSnapshot" | "ResizeVolume") => only(ADMIN),
         // A program must not raise its own limits.
         ("Volumes", "SetVolumeLimits") => only(ADMIN),
-        ("Volumes", "SetDefaultReplicas") => only(ADMIN),
-        ("Volumes", "SetQuota") => only(ADMIN),
+        ("Volumes", "SetDefaultReplicas" | "SetQuota") => only(ADMIN),
         ("Volumes", "ListQuotas") => only(READ),
         ("Volumes", "ListMigrations" | "GetMigration") => only(READ),
         ("Volumes", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
