@@ -196,11 +196,8 @@ mod tests {
     use super::*;
 
     fn ring() -> Option<ReadRing> {
-        let ring = ReadRing::new(ReadRing::event().expect("an event")).ok();
-        if ring.is_none() {
-            crate::testing::skip_on_this_kernel("this kernel has no such io_uring");
-        }
-        ring
+        crate::testing::has_io_uring()
+            .then(|| ReadRing::event().and_then(ReadRing::new).expect("a ring"))
     }
 
     #[test]

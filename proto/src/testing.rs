@@ -2,6 +2,9 @@
 
 use std::{env, fs::OpenOptions, io::Write as _, thread};
 
+use io_uring::IoUring;
+use procfs::KernelVersion;
+
 /// Reports that the calling test is skipped for want of a tool or a privilege.
 ///
 /// # Panics
@@ -26,6 +29,26 @@ pub fn skip_on_this_kernel(why: &str) {
         let log = OpenOptions::new().create(true).append(true).open(path);
         log.and_then(|mut log| log.write_all(line.as_bytes())).expect("the skip log is writable");
     }
+}
+
+/// Whether the kernel is at least Linux `major.minor`. Otherwise reports that the calling test is skipped.
+///
+/// A test asks the kernel and not the product, because a fault in the product's own detection must fail the test.
+pub fn has_linux(major: u8, minor: u8, feature: &str) -> bool {
+    let running = KernelVersion::current().expect("the kernel reports its version");
+    let is_recent = running >= KernelVersion::new(major, minor, 0);
+    if !is_recent {
+        skip_on_this_kernel(&format!("{feature} needs Linux {major}.{minor}"));
+    }
+    is_recent
+}
+
+/// Whether the kernel permits `io_uring` with deferred task work. Otherwise reports that the calling test is skipped.
+pub fn has_io_uring() -> bool {
+    let permitted = IoUring::new(1).inspect_err(|error| {
+        skip_on_this_kernel(&format!("io_uring is unavailable: {error}"));
+    });
+    permitted.is_ok() && has_linux(6, 1, "deferred task work in io_uring")
 }
 
 /// Prints and returns the seed of a randomised test: `TIDEWATER_SEED`, or 1 if that is not set.

@@ -135,7 +135,7 @@ fn writes_to_a_logical_partition_stay_inside_it_through_a_resize_and_a_kill() {
     let mounted = host.ok("volume mount v ./m --format");
     assert_eq!(mounted.json()["partition"], 5);
     host.ok("volume resize v 500MiB");
-    if can_hand_over(&mounted) {
+    if can_hand_over() {
         host.kill(&host.serving(), "serverPid");
     }
     write_synced(&host.path("m/a"), &noise(0, MIB));
@@ -189,7 +189,7 @@ fn an_encrypted_backup_mounts_without_a_cluster_and_is_spared_through_kills() {
     assert_restricted(&host.path("m"));
     let prune = || host.ok(&format!("backup prune --backup {id} {repo}")).json();
     assert_eq!(prune()["sparedBackups"], json!([id]));
-    if can_hand_over(&mounted) {
+    if can_hand_over() {
         fs::remove_file(host.path("new.key")).expect("removed");
         // The paused keeper leaves the mount without a server during the prune.
         let device = host.serving();

@@ -158,7 +158,8 @@ fn a_foreground_mount_keeps_its_main_process_through_a_restart() {
     }
     let host = Host::start();
     host.create("v", 64);
-    if !can_hand_over(&host.ok("volume mount v ./m --format")) {
+    host.ok("volume mount v ./m --format");
+    if !can_hand_over() {
         return;
     }
     host.ok("volume unmount ./m");
@@ -180,7 +181,8 @@ fn simultaneous_restarts_take_turns() {
     }
     let host = Host::start();
     host.create("v", 64);
-    if !can_hand_over(&host.ok("volume mount v ./m --format")) {
+    host.ok("volume mount v ./m --format");
+    if !can_hand_over() {
         return;
     }
     host.shell().run(
@@ -207,7 +209,7 @@ fn a_restart_with_a_segment_down_serves_the_other_segments() {
     let mut host = Host::with(spec);
     let volume = host.cluster.create_volume("v", 4 * SEGMENT_BYTES, 1, Durability::Sync).unwrap();
     let attached = host.ok("volume device attach v");
-    if !can_hand_over(&attached) {
+    if !can_hand_over() {
         return;
     }
     let mut options = File::options();

@@ -206,13 +206,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Whether this kernel's FUSE can change servers. If not, the mount has warned.
-pub(crate) fn can_hand_over(mounted: &Ran) -> bool {
-    let has_warned = mounted.stderr.contains("Linux 6.9");
-    if has_warned {
-        tidewater_proto::testing::skip_on_this_kernel(&mounted.stderr);
-    }
-    !has_warned
+pub(crate) fn can_hand_over() -> bool {
+    tidewater_proto::testing::has_linux(6, 9, "changing the server of a FUSE mount")
 }
 
 #[test]
@@ -223,7 +218,8 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
     let mut host = Host::start();
     host.create(VOLUME, 128);
     let as_program = format!("--tls-dir {}", tls_directory("db"));
-    if !can_hand_over(&host.ok(&format!("volume mount {VOLUME} ./m --format {as_program}"))) {
+    host.ok(&format!("volume mount {VOLUME} ./m --format {as_program}"));
+    if !can_hand_over() {
         return;
     }
     let paths: Vec<_> = (0..4).map(|index| host.path(&format!("m/{index}"))).collect();
@@ -303,7 +299,8 @@ fn a_mount_spreads_over_threads_and_its_next_server_keeps_their_number() {
     }
     let host = Host::start();
     host.create("v", 64);
-    if !can_hand_over(&host.ok("volume mount v ./m --format --volume-threads 3")) {
+    host.ok("volume mount v ./m --format --volume-threads 3");
+    if !can_hand_over() {
         return;
     }
     let paths: Vec<_> = (0..4).map(|index| host.path(&format!("m/{index}"))).collect();
@@ -337,7 +334,8 @@ fn a_new_server_never_continues_after_another_writer() {
     }
     let host = Host::start();
     host.create("v", 16);
-    if !can_hand_over(&host.ok("volume device attach v")) {
+    host.ok("volume device attach v");
+    if !can_hand_over() {
         return;
     }
     let device = host.serving();
@@ -377,14 +375,14 @@ fn a_lost_mount_is_reported_and_fails_its_unmount() {
     }
     let mut host = Host::start();
     host.create("v", 64);
-    let mounted = host.ok("volume mount v ./first --format");
+    host.ok("volume mount v ./first --format");
     tool::run("sh", &["-c", &format!("echo kept >{} && sync -f {0}", host.path("first/file"))]);
     assert!(host.run("volume mount v ./second").expect_code(4).stderr.contains("--take-over"));
     host.ok("volume mount v ./second --take-over");
     host.await_finding("MOUNT_LOST", true);
     assert!(host.run("volume unmount ./first").expect_code(1).stderr.contains("is lost"));
     assert_eq!(fs::read_to_string(host.path("second/file")).expect("readable"), "kept\n");
-    if !can_hand_over(&mounted) {
+    if !can_hand_over() {
         return;
     }
 
@@ -524,7 +522,7 @@ fn snapshots_and_clones_of_a_live_file_system_mount_beside_it() {
     let host = Host::start();
     for kind in ["ext4", "xfs"] {
         host.create(kind, 1024);
-        let mounted = host.ok(&format!("volume mount {kind} ./live --format --fs-type {kind}"));
+        host.ok(&format!("volume mount {kind} ./live --format --fs-type {kind}"));
         // The new directory entry is only in the journal.
         tool::run("sh", &["-c", &format!("echo {kind} >{} && sync {0}", host.path("live/synced"))]);
         host.ok(&format!("snapshot create {kind}@crashed"));
@@ -537,7 +535,7 @@ fn snapshots_and_clones_of_a_live_file_system_mount_beside_it() {
         host.ok(&format!("volume mount {kind}@crashed ./crashed"));
         host.ok(&format!("volume mount {kind}@frozen ./frozen"));
         host.ok(&format!("volume mount {kind}-clone ./clone"));
-        if can_hand_over(&mounted) {
+        if can_hand_over() {
             let mut restarted = host.ok("volume device restart --all").json();
             restarted["items"].as_array_mut().expect("a list").truncate(1);
             pin("failover", "volume device restart", &restarted);
@@ -596,7 +594,7 @@ fn the_mounting_guide_runs() {
     let shell = host.shell();
     let directory = host.path("mnt");
     for text in SECTIONS.iter().flat_map(|title| section(title)) {
-        if !text.contains(" restart ") || !shell.printed().contains("Linux 6.9") {
+        if !text.contains(" restart ") || can_hand_over() {
             shell.run(&text.replace("/mnt", &directory));
         }
     }

@@ -12,7 +12,6 @@ use tidewater_jepsen::{
     workload::Workload,
 };
 use tidewater_launcher::ScratchDir;
-use tidewater_proto::read_ring::ReadRing;
 
 /// Extra time that a run may take on a busy machine to produce the events that a test needs. The run and its checks
 /// must fit in the ten minutes that nextest allows.
@@ -197,8 +196,8 @@ fn what_was_under_way_at_a_take_over_lands_before_it_or_never() {
 
 #[test]
 fn direct_reads_are_linearizable_through_pauses_and_take_overs() {
-    if ReadRing::event().and_then(ReadRing::new).is_err() {
-        return tidewater_proto::testing::skip_on_this_kernel("io_uring is unavailable");
+    if !tidewater_proto::testing::has_io_uring() {
+        return;
     }
     let has_both: Goal = |events| {
         // Two events each for the gateway, the client that takes over from it, and the gateway again.

@@ -86,6 +86,9 @@ mod tests {
 
     #[test]
     fn every_part_is_written_to_its_place() {
+        if !tidewater_proto::testing::has_io_uring() {
+            return;
+        }
         let file = tempfile::tempfile().expect("a file");
         let blocks: Vec<Vec<u8>> = (0..300_u64).map(|i| vec![i as u8; 512]).collect();
         let mut parts: Vec<Part<'_>> = Vec::new();
@@ -95,10 +98,7 @@ mod tests {
             parts.push(((i as u64 * 7 % 300) * 512, pieces));
         }
         let mut reports = 0;
-        let Some(written) = write_all(&file, &parts, &mut || reports += 1) else {
-            tidewater_proto::testing::skip_on_this_kernel("this kernel has no io_uring");
-            return;
-        };
+        let written = write_all(&file, &parts, &mut || reports += 1).expect("a ring");
         written.expect("written");
         assert!(reports >= parts.len() / DEPTH, "progress was reported {reports} times");
         for ((offset, _), data) in parts.iter().zip(&blocks) {

@@ -18,7 +18,8 @@ fn a_mount_outlives_its_processes_and_its_key_and_is_never_formatted_without_a_k
         host.run(&format!("volume mount v ./m --format{key}")).expect_code(USAGE);
     }
     assert_eq!(host.ok("volume du v").json()["dataBytes"], 0);
-    if !can_hand_over(&host.ok("volume mount v ./m --format --key-file ./a.key")) {
+    host.ok("volume mount v ./m --format --key-file ./a.key");
+    if !can_hand_over() {
         return;
     }
     shell.run(

@@ -126,10 +126,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_read_keeps_its_buffer_and_blocks_neither_other_reads_nor_the_session() {
+        if !tidewater_proto::testing::has_io_uring() {
+            return;
+        }
         let test = async {
-            let Ok(ring) = Ring::start() else {
-                return tidewater_proto::testing::skip_on_this_kernel("io_uring is unavailable");
-            };
+            let ring = Ring::start().unwrap();
             let (reader, mut writer) = io::pipe().unwrap();
             let hung = Rc::new(File::from(OwnedFd::from(reader)));
             let read = ring.read(&hung, 0, BYTES_MAX - 512);
