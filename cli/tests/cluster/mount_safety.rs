@@ -96,7 +96,7 @@ fn a_read_only_mount_and_a_writer_exclude_each_other() {
     host.create("v", 64);
     host.ok("volume mount v ./rw --format");
     let refused = host.run("volume mount v ./ro --read-only").expect_code(4);
-    assert!(refused.stderr.contains("mount a snapshot"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("use a snapshot instead"), "{}", refused.stderr);
     host.ok("volume unmount ./rw");
     host.ok("volume mount v ./ro --read-only");
     host.ok("volume mount v ./other --read-only");
