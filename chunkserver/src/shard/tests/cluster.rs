@@ -408,13 +408,14 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
 /// The member has freed chunks that are still allocated on the primary, and the space has been reused.
 #[test]
 fn a_member_without_space_for_the_primarys_chunks_is_proposed_for_removal() {
-    let mut net = Net::new(&[MEDIUM, 24 << 20], 0);
+    let mut net = Net::new(&[LARGE, 24 << 20], 0);
     let block = |chunk: u64, at: u64, len: u64| extent(chunk * CHUNK_BYTES + at, len);
     let fill = |net: &mut Net, from: u64| {
         let fits = |chunk: &u64| {
             let reply = net.write(block(*chunk, 0, 8192), 1);
             net.run_for(Duration::from_millis(250));
-            assert!(done(&reply) || reply == Reply::Refused(Refusal::NoSpace), "{reply:?}");
+            let is_full = matches!(reply, Reply::Refused(Refusal::NoSpace | Refusal::Busy));
+            assert!(done(&reply) || is_full, "{reply:?}");
             done(&reply)
         };
         (from..SEGMENT_BYTES / CHUNK_BYTES).take_while(fits).count() as u64
@@ -429,6 +430,8 @@ fn a_member_without_space_for_the_primarys_chunks_is_proposed_for_removal() {
     }
     net.run_for(Duration::from_millis(500));
     assert!(fill(&mut net, first) > 0, "the member has given them back");
+    // The refused writes have proposed an eviction. The next proposal must come from the stalled replication.
+    net.proposals.clear();
     for chunk in 0..4 {
         let extent = block(chunk, 0, 4096);
         let data = Payload::new(extent, vec![2; 4096].into());

@@ -91,6 +91,14 @@ fn fill(directory: &Path) {
     RocksCatalog::open(&directory.join("catalog")).expect("opens").write(rows).expect("written");
 }
 
+/// Like [`fill`], but writes the rows as the store does: each as an index row and a body.
+fn fill_with_bodies(directory: &Path) {
+    let store = Store::open(config(directory, 1), &World::identity()).expect("opens");
+    store.catalog.write(chunk_rows()).expect("written");
+    let stored = store.chunk_rows.0.get(&chunk_key(ReplicaId(1), 0, Owner::Volume));
+    assert_eq!(stored.expect("readable").expect("stored")[0], 3, "a body");
+}
+
 fn chunk_rows() -> Batch {
     let mut batch = Vec::new();
     for replica in (1..=COPIES).map(ReplicaId) {
@@ -186,11 +194,7 @@ async fn a_corrupt_table_damages_the_replicas_with_rows_in_it() {
 #[test]
 fn a_corrupt_table_of_bodies_damages_the_replicas_with_rows_in_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let store = Store::open(config(directory.path(), 1), &World::identity()).expect("opens");
-    store.catalog.write(chunk_rows()).expect("written");
-    let stored = store.chunk_rows.0.get(&chunk_key(ReplicaId(1), 0, Owner::Volume));
-    assert_eq!(stored.expect("readable").expect("stored")[0], 3, "a body");
-    drop(store);
+    fill_with_bodies(directory.path());
     corrupt_the_table(&directory);
 }
 
@@ -229,8 +233,7 @@ fn corrupt_the_table(directory: &tempfile::TempDir) {
 #[test]
 fn corruption_in_a_large_catalog_is_salvaged_at_the_start_after_it_is_read() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    fill(directory.path());
-    open(directory.path());
+    fill_with_bodies(directory.path());
     open(directory.path());
     let table = table(directory.path());
     let path = directory.path().join("catalog");
