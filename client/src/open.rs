@@ -425,7 +425,8 @@ impl Open {
         self
     }
 
-    /// Sets a token that cancels the attach and releases any attachment already created. Later, it lifts the limits.
+    /// Sets a token that cancels the attach and releases any attachment already created. Cancelling the token after the volume is
+    /// open lifts the volume's I/O limits instead.
     #[doc(hidden)]
     #[must_use]
     pub fn given_up_at(self, given_up: CancellationToken) -> Self {

@@ -384,7 +384,7 @@ pub(super) async fn warn_of_few_hosts(context: &Context, replicas: u32) {
 /// How many replicas of one segment fit in the cluster, and what limits them. As in placement, each replica needs a
 /// host of its own, unless the cluster has only one host.
 fn replica_places(servers: &[rpc::Server]) -> (usize, &'static str) {
-    // Servers without a host label share none.
+    // A server without a host label counts as being on a host of its own.
     let label = |server: &rpc::Server| {
         let name = server.topology.as_ref().map(|topology| topology.host.clone());
         name.filter(|name| !name.is_empty())

@@ -130,7 +130,8 @@ impl Api {
         }
     }
 
-    /// Lists in a task of its own. A large repository may outlast the request, and a later request then gets the answer.
+    /// Lists backups in a separate task. Listing a large repository may outlast the request; a later
+    /// request then gets the result.
     async fn backups(self: Arc<Self>, parameters: Parameters) -> Answer {
         let waiter = Arc::clone(&self.waiters).acquire_owned().await.expect("never closed");
         let listing = tokio::spawn(async move {
@@ -184,7 +185,7 @@ impl Api {
 pub(super) struct Refusal(Answer);
 
 impl Refusal {
-    /// Status 401 would make the browser forget the console's password.
+    /// Refuses with status 403, because 401 would make the browser forget the console's password.
     pub(super) fn forbidden(reason: &str) -> Self {
         Self((StatusCode::FORBIDDEN, refusal(&Failure::new(Code::Other, reason)).1))
     }

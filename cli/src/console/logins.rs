@@ -23,7 +23,7 @@ use crate::{commands::cert::online::refusal, failure::Failure};
 
 /// Carries a login's token. A cookie would also reach every other port of the host.
 const HEADER: &str = "x-tidewater-login";
-/// A further login ends the one that would expire first.
+/// The most logins at a time. At this limit, a new login evicts the login that would expire first.
 const LOGINS_MAX: usize = 256;
 
 type TokenHash = [u8; 32];
@@ -41,7 +41,7 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// The cluster makes its own check of the certificate. This one lets the page show that the login has ended.
+    /// Lets the page show that the login has ended. The cluster checks the certificate independently.
     fn is_valid(&self) -> bool {
         let is_accepted = match (&self.certificate, tls::current()) {
             (Some(issued), Ok(Some(console))) => {
@@ -75,7 +75,7 @@ impl Logins {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Spends the secret of a link, and returns the token of the new login.
+    /// Redeems the single-use secret of a login link, and returns the token of the new login.
     pub(super) async fn begin(&self, cluster: &Cluster, secret: String) -> Result<String, Failure> {
         // The cluster takes only the key from this draft, and chooses the name itself.
         let key = Draft::new(Identity::new("login", Role::Admin, Vec::new()), &[], None)?;

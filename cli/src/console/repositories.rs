@@ -1,4 +1,4 @@
-//! The backup repositories among which a browser may choose. It can never name a path or a server of its own.
+//! The backup repositories among which a browser may choose. A browser can never supply any other path or server.
 
 use std::collections::BTreeSet;
 

@@ -161,8 +161,8 @@ fn clone_mount(source: &Source, directory: &Path) -> Result<OwnedFd> {
     open_tree(source.open_mounted(directory)?, "", flags).context("clone the mount")
 }
 
-/// A remount does not propagate to other namespaces, so a mount must be read-only before it is attached. A clone
-/// inherits that from a copy in a scratch namespace.
+/// Returns a read-only clone of the mount, taken from a read-only copy in a scratch namespace. Remounting the clone after it is
+/// attached would not propagate to other namespaces.
 fn clone_read_only(source: &Source, directory: &Path) -> Result<OwnedFd> {
     let own = File::open("/proc/self/ns/mnt")?;
     isolate_mounts()?;

@@ -237,7 +237,7 @@ impl Mount {
         self.record.link.as_deref()
     }
 
-    /// Waits until the NBD driver is not resizing the device, and keeps it so until the result is dropped.
+    /// Waits until the NBD driver is not resizing the device, and blocks further resizes until the returned lock is dropped.
     fn await_resize(&self, timeout: Duration) -> Result<Option<File>> {
         let Some(index) = self.record.target.source.nbd.filter(|_| self.device.is_some()) else {
             return Ok(None);
@@ -425,7 +425,7 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         return Ok(());
     }
     link::withdraw(source).context("remove the device's link")?;
-    // A failure to write back also fails the server's final flush, or has lost the mount.
+    // Ignore a write-back error: either the server's final flush fails too, or the mount is already lost.
     drop(opened.sync_all());
     match source.nbd {
         Some(index) => nbd::disconnect(index, &source.name),

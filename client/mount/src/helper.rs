@@ -1,5 +1,5 @@
-//! The helper processes. A server leaves to them everything that opens its devices or file systems, because it would
-//! deadlock on its own I/O if it were killed as their last user.
+//! The helper processes. A server leaves to them everything that opens its devices or file systems. If the server were killed
+//! while it held the last reference to one, it would deadlock on I/O that only it can serve.
 
 use std::{
     io::{self, Read as _},
@@ -98,7 +98,7 @@ pub(crate) enum Task {
 impl Task {
     pub(crate) fn command(&self, helper: Helper) -> Command {
         let mut command = helper();
-        // Paths that are not UTF-8 are refused before they get here; an empty plan would be too.
+        // Serialization fails only for non-UTF-8 paths, which are refused earlier. The helper would refuse an empty argument.
         command.arg(TASK).arg(serde_json::to_string(self).unwrap_or_default());
         command
     }

@@ -73,8 +73,8 @@ impl OfflineGrowth<'_> {
         Ok(())
     }
 
-    /// Grows the file system if that is due, and impossible once it is mounted. Fails only if the file system is unfit
-    /// for mounting. Otherwise it keeps its size, which the mount reports.
+    /// Grows the file system if it needs to grow and this process cannot grow it while it is mounted. Fails only if the file
+    /// system is unfit for mounting. After any other failure, the file system keeps its size, which the mount reports.
     pub(crate) async fn attempt(&self, usage: &Usage, options: &Options) -> Result<()> {
         if !usage.can_grow || usage.kind != Some(FileSystem::Ext4) || can_grow_mounted_ext4() {
             return Ok(());
@@ -102,7 +102,7 @@ impl OfflineGrowth<'_> {
         let task = Task::GrowOffline(exports.targets[0].clone());
         let resized = task.run(options.helper, exports.take_root()).await;
         exports.unused().await;
-        // The next device may get the same index.
+        // Stop the guards, which could otherwise disconnect a later NBD device that gets the same index.
         exports.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
         resized?;
         Ok(self.volume.flush().await?)
@@ -131,7 +131,7 @@ impl OfflineGrowth<'_> {
         Ok(snapshots)
     }
 
-    /// A program may not delete a snapshot that another has created, which must not prevent its mount.
+    /// Only logs a failure. A program may not delete a snapshot that another program created, but must still be able to mount.
     async fn delete(&self, snapshot: rpc::Snapshot) {
         if let Err(error) = self.cluster.delete_snapshot((&snapshot).into()).await {
             let rpc::Snapshot { volume, name, .. } = snapshot;

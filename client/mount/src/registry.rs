@@ -161,7 +161,8 @@ impl Entry {
         &self.0
     }
 
-    /// Creates an entry for `identity` and returns it with the server's lock, unless a running entry has it.
+    /// Creates an entry for `identity` and returns it with the server's lock. Returns `None` if a running
+    /// entry has that identity.
     pub(crate) fn claim(identity: &str) -> io::Result<Option<(Self, File)>> {
         let root = Path::new(ROOT);
         let _root = lock_root(root)?;
@@ -322,7 +323,7 @@ fn current(root: &Path) -> io::Result<Vec<Entry>> {
     entries.retain(|entry| {
         let source = entry.record().ok().map(|record| record.target.source);
         let has_device = || source.as_ref().is_some_and(|source| source.device().is_some());
-        // Another tool may have released a device, whose number the caller's attach could now receive.
+        // If another tool has released the device, remove its link: the caller's new device could get the same number.
         if let Some(source) = &source
             && link::is_published(source)
             && !has_device()

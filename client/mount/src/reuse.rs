@@ -32,7 +32,7 @@ pub async fn reuse(
         return Err(Error::LinkTaken(path.to_path_buf()));
     }
     if mount.state == ServerState::Stopped {
-        // If this loses the device, it is replaced below.
+        // If the restart leaves the device lost, the device is replaced below.
         drop(mount.restart(helper, timeout));
         mount = Mount::new(&mount.entry, &mount.record);
     }
@@ -52,7 +52,7 @@ pub async fn reuse(
         }
     }
     let ended = mount.end(helper, timeout);
-    // The result of the old device no longer matters once it is gone, and an idle detach may have ended it meanwhile.
+    // Once the old device is gone, an error from `end` no longer matters. An idle detach may have ended the device first.
     let is_released = mount.record.target.source.device().is_none();
     if is_released && wait_until(timeout, || !mount.entry.is_running()) {
         return Ok(None);
@@ -66,8 +66,8 @@ pub fn linked_at(path: &Path) -> Result<Option<Mount>> {
     Ok(list()?.into_iter().find(|mount| mount.link() == Some(&path)))
 }
 
-/// Whether the volume that has the device's name now is attached by the device. An idle server learns only after some
-/// seconds that its attachment has ended, so this asks the cluster.
+/// Whether the device is still attached to the volume that now has the recorded name. This asks the cluster, because an idle
+/// server learns only after some seconds that its attachment has ended.
 async fn is_current(cluster: &Cluster, mount: &Mount) -> Result<bool, MetaError> {
     let session = || mount.entry.text(file::SESSION).and_then(|id| id.parse::<u64>().ok());
     let before = session();

@@ -110,8 +110,8 @@ async fn attach(
     Err(Error::with_hint("it was interrupted", "run the command again"))
 }
 
-/// A new mount takes over the attachment of an earlier one at the same place, which must not fence a file system
-/// that is still in use. So only one entry at a time may have that identity.
+/// Creates the mount's registry entry, once no running entry has the same cluster, volume, mode and directory. The new mount
+/// takes over the attachment of such an earlier mount, and must not fence a file system that is still in use.
 async fn claim(
     cluster: &str,
     request: &Request,
@@ -213,7 +213,7 @@ impl Server {
         let open = if is_movable { open.accepting_handover().refusing_copies() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);
-        // A signal must not kill the process while it has an attachment. A later one unmounts the volume at once.
+        // A signal must not kill the process while it has an attachment. A signal after the attach unmounts the volume at once.
         let mut signals =
             shared.is_none().then(StopSignals::listen).transpose()?.unwrap_or_default();
         let volume = attach(cluster, &request.volume, open, &mut signals).await;
@@ -287,7 +287,7 @@ impl Server {
         let mut disk = disk.recording_failures_in(entry);
         if let (Some(volume), Some(_)) = (disk.volume.clone(), &record.target.usage.directory) {
             let metadata = Metadata::protect(&volume, record.target.usage.partition).await;
-            // The superblock's segment may be down, which must not stall the others.
+            // Load in the background: the superblock's segment may be down, which must not stall I/O to other segments.
             tokio::spawn(Arc::clone(&metadata).load(volume));
             disk = disk.tracking(metadata);
         }

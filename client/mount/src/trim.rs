@@ -15,7 +15,7 @@ use crate::{
 
 // From linux/fs.h.
 const FITRIM: u32 = 0xc018_5879;
-/// The file system is released after each range, so that an unmount waits for only one.
+/// The bytes trimmed per call. The file system is closed between calls, so that an unmount waits for at most one call.
 const RANGE_BYTES: u64 = 16 << 30;
 
 impl Mount {
@@ -42,7 +42,7 @@ impl Mount {
 pub(crate) fn run(target: &Target, path: &Path, bytes: u64) -> Result<()> {
     for start in (0..bytes).step_by(RANGE_BYTES as usize) {
         let root = target.source.open_mounted(path)?;
-        // `struct fstrim_range`. A free extent that is smaller than a chunk cannot free one.
+        // `struct fstrim_range`. The minimum length is one chunk, because discarding a smaller extent cannot free a chunk.
         let mut range = [start, RANGE_BYTES, CHUNK_BYTES];
         match ioctl(&root, FITRIM, (&raw mut range).expose_provenance()) {
             // The file system is smaller than its device.

@@ -102,7 +102,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Finds the volume by its temporary name, so a volume that was completed after all is safe.
+    /// Purges an incomplete import. It deletes by the temporary name, so a volume whose final rename succeeded is not affected.
     async fn discard_import(&self, volume: &rpc::Volume) -> Result<(), MetaError> {
         let request = rpc::DeleteVolumeRequest {
             name: volume.name.clone(),

@@ -48,7 +48,7 @@ pub(super) fn or_cancelled(error: SnapshotError) -> SnapshotError {
     }
 }
 
-/// Explains the refusal of a job's last step, which finds no session after a cancellation.
+/// Converts the error of a job's last step. `NotFound` means that a cancellation has ended the job's session.
 pub(super) fn refused_finish(error: MetaError) -> SnapshotError {
     if error.code == MetaCode::NotFound { SnapshotError::Cancelled } else { error.into() }
 }

@@ -78,7 +78,7 @@ impl VolumeRef {
         loop {
             let mut keyring = self.keyring().await?;
             let unlocked = keyring.unlock(secret).await?;
-            // With two slots, a secret would still work after the removal of one.
+            // Refuse a duplicate: a secret in two key slots would still work after one of the slots is removed.
             if let Ok(Unlocked { slot, .. }) = keyring.unlock(new).await {
                 let message =
                     format!("the new {} is already key {} of volume {name:?}", slot.kind, slot.id);

@@ -38,14 +38,14 @@ struct RollbackPlan {
     growth: Vec<rpc::SegmentGrowth>,
 }
 
-/// The new chunks that writing the `changed` blocks takes. `unshared` blocks are overwritten in place, and the others
-/// are first preserved, unless their chunk is not `stored`.
+/// The number of new chunks needed to write the `changed` blocks. `unshared` blocks are overwritten in place. The other blocks
+/// are first preserved for the snapshots, unless their chunk is not `stored`.
 fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks, is_coded: bool) -> u32 {
     let mut chunks = 0;
     let mut blocks = 0;
     for (chunk, &changed) in changed {
         let shared = changed - unshared.get(chunk).copied().unwrap_or_default();
-        // A write that continues the previous chunk's may preserve its entire chunk.
+        // A write that continues a write to the previous chunk may cause this entire chunk to be preserved.
         if !stored.contains_key(chunk) || shared.contains(0) {
             chunks += 1;
         } else {
@@ -171,7 +171,7 @@ impl Cluster {
         match (error, job) {
             (SnapshotError::Io(cause), None) => Err(SnapshotError::NotRolledBack(cause)),
             (error @ SnapshotError::Cancelled, _) | (error, None) => Err(error),
-            // A repeat would fail in the same way. After an outage, in contrast, the undo would fail too.
+            // Undo after corruption or lack of space, because a retry would fail again. After an outage, the undo would fail too.
             (SnapshotError::Io(cause), Some(job))
                 if matches!(cause.kind, Kind::Corrupt | Kind::NoSpace)
                     && !job.undo_snapshot.is_empty() =>
@@ -203,7 +203,7 @@ impl Cluster {
         progress: &mut impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let rpc::Snapshot { volume, name: snapshot, .. } = target;
-        // Both attachments carry the ids, and every later step goes through their sessions.
+        // Bind both attachments to the target's volume id and snapshot id. Every later step goes through their sessions.
         let bound =
             |options| Open { volume_id: target.volume_id, snapshot_id: target.id, ..options };
         let reader = self.tool("rollback").take_over_own().snapshot(snapshot);

@@ -112,7 +112,8 @@ pub(super) async fn marked_chunks(
     Ok(marked_blocks(volume, segment, of, since).await?.into_keys().collect())
 }
 
-/// The marked blocks of a segment, by chunk of the volume. See `LocalVolume::map_segment`.
+/// The blocks of a segment that may differ between `since` and `of`, keyed by chunk of the volume. Without `since`, the blocks of
+/// the chunks that `of` stores. See `LocalVolume::map_segment`.
 pub(super) async fn marked_blocks(
     volume: &Volume,
     segment: u32,
@@ -147,7 +148,7 @@ async fn segment_usage(
     for (i, snapshot) in snapshots.iter().enumerate() {
         let stored = marked_chunks(volume, segment, Some(snapshot), None).await?;
         let changed = marked_chunks(volume, segment, snapshots.get(i + 1), Some(snapshot)).await?;
-        // A version is counted at the last snapshot that sees it.
+        // Each version of a chunk is counted at the last snapshot that contains it.
         let ending: Vec<_> = stored.intersection(&changed).collect();
         let is_new = |chunk: &u64| {
             changed_before.as_ref().is_none_or(|set: &BTreeSet<u64>| set.contains(chunk))

@@ -45,7 +45,7 @@ impl StandbyWriter {
         &self.volume
     }
 
-    /// The standby as it was once attached. `None` for a volume that has never been a standby.
+    /// The standby's record, as read just after this writer attached. `None` for a volume that has never been a standby.
     pub fn standby(&self) -> Option<&rpc::Standby> {
         self.standby.as_ref()
     }
@@ -95,7 +95,7 @@ impl StandbyWriter {
             self.volume.flush().await.map_err(|error| E::from(error.into()))
         })
         .await?;
-        // Frees the reservation for the other members of the group.
+        // Reporting full progress releases the job's reserved space, so that the other members of the group can use it.
         job.set(data_bytes);
         job.send().await.map_err(refused_finish)?;
         self.is_partial.store(false, Ordering::Relaxed);
@@ -162,7 +162,7 @@ impl Cluster {
         call!(self, standbys_client::StandbysClient, list_standbys, request).await
     }
 
-    /// Attaches a standby as its only follower, in place of one that has died.
+    /// Attaches a standby as its only follower (the process that applies backups to it). Replaces a follower that has died.
     ///
     /// # Errors
     ///

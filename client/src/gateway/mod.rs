@@ -283,8 +283,8 @@ impl Gateway {
         ready: Box<dyn FnOnce(&Listeners) + 'a>,
         shutdown: LocalBoxFuture<'a, ()>,
     ) -> LocalBoxFuture<'a, Result<(), GatewayError>> {
-        // A `LocalSet` polls its main future whenever any task wakes, so twice for each request. The set gives this large
-        // future a waker of its own.
+        // A `LocalSet` polls its main future whenever any task wakes, so twice for each request. `FuturesUnordered` gives this
+        // large future its own waker, which avoids those polls.
         let mut main = FuturesUnordered::from_iter([self.run_local(ready, shutdown)]);
         Box::pin(async move { LocalSet::new().run_until(main.select_next_some()).await })
     }

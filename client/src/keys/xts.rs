@@ -40,7 +40,7 @@ impl Xts {
     /// The inverse of [`encrypt`](Self::encrypt), except that a sector of zeroes stays zero.
     pub(crate) fn decrypt(&self, offset: u64, stored: &[u8]) -> Vec<u8> {
         let sectors = stored.as_chunks::<SECTOR>().0;
-        // The first word settles nearly every comparison.
+        // Compare the first 8 bytes first, because they rule out nearly every sector that is not zero.
         let is_zero = |sector: &[u8; SECTOR]| sector[..8] == [0; 8] && *sector == ZEROES;
         if sectors.iter().all(is_zero) {
             return vec![0; stored.len()];

@@ -19,7 +19,7 @@ impl Saved {
         let text = fs::read_to_string(path).unwrap_or_default();
         let (gates, others): (Vec<_>, Vec<_>) =
             text.lines().map(str::parse::<SocketAddr>).partition(Result::is_ok);
-        // Any other line counts as the marker, so that damage cannot permit plaintext.
+        // Any line that is not an address counts as `REQUIRES_TLS`, so that a damaged file cannot permit plaintext.
         Self { requires_tls: !others.is_empty(), gates: gates.into_iter().flatten().collect() }
     }
 

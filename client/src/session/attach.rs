@@ -145,7 +145,8 @@ impl<D: Dial> Session<D> {
                 // Without an answer the attachment may exist, and would block the volume. It must stay if it has
                 // replaced an attachment on which a client still relies.
                 if error.is_transient() && !intent.resumes() && !intent.protects_clients() {
-                    // A late repetition must not end an attachment with a given id, such as a promotion's.
+                    // Do not retry the detach in the background if the caller chose the request id, as for a promotion. A late
+                    // retry could end a later attachment with the same id.
                     let target = target.as_ref().filter(|_| intent.request().is_none());
                     drop(detach(&*control, target, undo).await);
                 }
@@ -283,7 +284,7 @@ async fn attach(
     let timed_out = |why: &str| MetaError::new(MetaCode::TimedOut, why);
     let mut attached = Box::pin(async {
         let mut waiting_since = None;
-        // A further request could fence the holder.
+        // Stop once cancelled, because a further attach request could fence the current holder.
         while !given_up.is_cancelled() {
             match control.attach(asked.clone()).await {
                 // A holder with this session's names ran on this machine. Only a probe from here shows if it has exited.

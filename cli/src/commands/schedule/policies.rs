@@ -1,4 +1,4 @@
-//! Backs up the snapshots that the meta leader takes for policies. The leader has the clock, and deletes the snapshots.
+//! Backs up the snapshots that the meta leader takes for policies. The leader decides when to take and delete the snapshots.
 
 use std::{
     cmp::Reverse,
@@ -33,10 +33,10 @@ use crate::{
 /// Takes the place of `--every` in the queue, where it limits the backoff and decides which tasks are slow.
 pub(super) const NOMINAL_INTERVAL: Duration = Duration::from_mins(1);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// The recorded backups to look for before reading every manifest.
+/// How many of a policy's recorded backups `open` looks for in the repository, before it falls back to reading every manifest.
 const RECORDED_MAX: usize = 8;
 
-/// A policy as of one search.
+/// A policy, as one search for due backups found it.
 struct FoundPolicy {
     mark: PolicyMark,
     /// The ids of its latest backups, which identify its repository.
@@ -83,17 +83,18 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     let run = async |cut: Cut| {
         let started = Instant::now();
         if !Box::pin(back_up(schedule, pruner, &cut)).await? {
-            // A delay would age the next search too, and a short policy's snapshot could expire every time.
+            // A delay would also hold up the cut that the next search finds. With a short policy interval, every snapshot could
+            // then expire before its backup starts.
             return Ok(Duration::ZERO);
         }
-        // A search during the backup has offered the same cut again, and the next one withdraws it.
+        // A search during the backup may have queued this cut again. Wait for the next search, which removes it from the queue.
         Ok(started.elapsed() + SEARCH_INTERVAL)
     };
     let pace = Pace { every: NOMINAL_INTERVAL, ..schedule.pace };
     worker::serve(&schedule.cluster, pace, SEARCH_INTERVAL, "back up", search, run).await;
 }
 
-/// The policies that have the schedule's repository.
+/// The policies that back up to this schedule's repository.
 pub(super) async fn served(schedule: &Schedule) -> Result<Vec<rpc::ProtectionPolicy>, Failure> {
     if !schedule.args.policies {
         return Ok(Vec::new());
@@ -135,7 +136,7 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool
     let mark = &cut.policy.mark;
     let listed = cut.volumes.len();
     let total = cut.volumes[0].cut_volumes as usize;
-    // Part of a group would pass for a complete one in a restore.
+    // A restore would mistake the backup of part of a group for a complete group.
     if listed < total {
         let message = format!("only {listed} of the snapshot's {total} volumes are listed");
         return Err(Failure::new(Code::Conflict, message)
@@ -150,7 +151,8 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool
         found => found?,
     };
     let Some(sources) = sources else { return Ok(false) };
-    // Only its reader keeps a snapshot from expiring until it is recorded as the base of the next backup.
+    // Record each backup while its snapshot is still open. Until the snapshot is recorded as the base of the next backup, only
+    // the open reader keeps it from expiring.
     let record = async |backup: &Backup| {
         let source = &backup.manifest.source;
         let request = rpc::RecordPolicyBackupRequest {
@@ -170,7 +172,8 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool
             create::copy_and_record(cluster, lock, &sources, mode, watch, &record).await
         };
         for backup in watched(copy).await? {
-            // For `volume show` and the metrics. With a location, this would hide a stopped schedule there.
+            // For `volume show` and the metrics. The location is left empty, or this record would hide that another schedule for
+            // the same repository has stopped.
             tracking::record(cluster, &backup, "", "").await;
             log_created(&backup);
         }

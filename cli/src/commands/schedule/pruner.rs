@@ -26,21 +26,22 @@ use crate::{
 
 const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
 const CLAIM_INTERVAL: Duration = Duration::from_hours(1);
-/// Periods before the first attempt, and between retries. Six would always meet the same backups.
+/// Search periods before the first prune, and between retries. Six periods can equal the backup interval, so every retry would
+/// collide with the same backups.
 const RETRY_PERIODS: u32 = 7;
 
 #[derive(Default)]
 pub(super) struct Pruner {
-    /// The repository's lock refuses instead of waiting, so this process's backups and prunes take turns here.
+    /// Makes this process's backups and prunes wait for each other. The repository's own lock fails instead of waiting.
     turns: RwLock<()>,
     /// Whether a backup has started since the last prune. A site with only standbys must not write to the repository.
     has_work: Cell<bool>,
     claimed: RefCell<Option<Claimed>>,
-    /// When the schedule withdrew what it took for its former rules.
+    /// When this schedule withdrew claims that appeared to hold its own earlier retention rules.
     withdrawn_at: Cell<Option<Instant>>,
 }
 
-/// The latest statement of the schedule's retention.
+/// The claim that this schedule last stored in the repository. A claim tells other pruners the schedule's retention rules.
 #[derive(Clone)]
 struct Claimed {
     claim: Claim,
@@ -81,7 +82,7 @@ impl Pruner {
     pub(super) async fn serve(&self, schedule: &Schedule) {
         let defend = async {
             while or_interrupted(sleep(schedule.pace.period()).map(Ok)).await.is_ok() {
-                // The backups report a repository that is unavailable.
+                // Log only at debug level, because the backups already report an unavailable repository.
                 if let Err(failure) = or_interrupted(Box::pin(self.restore_claim(schedule))).await {
                     tracing::debug!("cannot check the schedule's claim: {failure}");
                 }
@@ -90,7 +91,7 @@ impl Pruner {
         futures::future::join(defend, self.prune_periodically(schedule)).await;
     }
 
-    /// Stores the claim again if another schedule has taken it for its own former rules.
+    /// Stores the claim again if another schedule has mistaken it for its own earlier claim, and withdrawn it.
     async fn restore_claim(&self, schedule: &Schedule) -> Result<(), Failure> {
         let Some(Claimed { claim, .. }) = self.claimed.borrow().clone() else { return Ok(()) };
         if !claim.is_stored(&*schedule.repository().await?).await? {
@@ -128,7 +129,7 @@ impl Pruner {
             schedule.close().await;
             schedule.repository().await?
         };
-        // New backups queue behind this request, so it must not wait for a slow one.
+        // New backups queue behind this lock request, so give up if a slow backup holds the lock.
         let _turn = timeout(schedule.pace.period(), self.turns.write())
             .await
             .map_err(|_| Failure::new(Code::Conflict, "a backup is still running"))?;

@@ -33,7 +33,7 @@ pub(super) async fn serve(schedule: &Schedule) {
     // Why the last attempt to create each missing standby has failed.
     let refusals = RefCell::new(BTreeMap::<String, String>::new());
     let search = async || {
-        // This comes first, so that an unreachable repository shows as lag.
+        // Set the expected interval first, so that the standbys are reported as lagging if the repository is unreachable.
         expect(schedule, is_first).await?;
         let is_first = std::mem::take(&mut is_first);
         let planned = async {
@@ -56,7 +56,7 @@ pub(super) async fn serve(schedule: &Schedule) {
                 problems.push(standby::problem(prefix, Kind::Missing, message));
             }
         }
-        // An update that runs during a search can cause a passing warning.
+        // An update that runs during a search can cause a transient problem, so warn only if two searches in a row find it.
         let current: BTreeSet<_> = problems.iter().map(|problem| problem.message.clone()).collect();
         let warnings = &current & &previous;
         previous = current;
@@ -119,7 +119,8 @@ async fn report(
     }
 }
 
-/// States the interval. Only the first search replaces another one, or two schedules would do so in turn forever.
+/// Tells the cluster how often each standby should be updated. Only the first search `replaces` a different interval, or two
+/// schedules would overwrite each other's interval forever.
 async fn expect(schedule: &Schedule, replaces: bool) -> Result<(), Failure> {
     let Schedule { cluster, args, pace, .. } = schedule;
     let every_ms = pace.every.as_millis() as u64;

@@ -82,7 +82,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     result
 }
 
-/// Names the data that forcing this volume does not bring back: its ancestors' segments, and coded bases.
+/// Warns of data that stays unavailable after this volume is forced: its ancestors' segments, and erasure-coded data.
 async fn warn_of_other_outages(context: &Context, name: &str, id: u64) {
     let request = rpc::ListVolumeHealthRequest { volume: name.to_owned() };
     // The command has succeeded, whatever becomes of this call.

@@ -176,7 +176,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// A standby keeps its name when its source is renamed. That is misleading once another volume there has the name.
+    /// Reports a standby whose source was renamed, if another volume in the source cluster has taken the standby's name.
     fn problem_with_name(&self, standby: &'a rpc::Standby) -> Option<(Kind, String)> {
         let name = &standby.volume;
         let own = &self.sources.newest(source_key(standby))?.manifest.source;

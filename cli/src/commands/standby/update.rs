@@ -102,7 +102,8 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
             );
         }
     }
-    // The cluster drops these when it creates the standbys, so a failure or a kill leaves them for `health`.
+    // Report each new standby as missing in advance. The cluster drops the problem when it creates the standby, so `health` still
+    // lists it if this command fails or is killed.
     let new = plan.updates.iter().flat_map(Update::new_names).map(|name| {
         problem(
             name,
@@ -110,7 +111,7 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
             format!("`tidewater standby update` has not created standby {name:?}"),
         )
     });
-    // Nothing but another update would withdraw a problem of the repository.
+    // Leave out problems of the repository as a whole, because they would stay recorded until the next update.
     let lasting = plan.problems.iter().filter(|problem| !problem.volume.is_empty());
     let problems: Vec<_> = lasting.cloned().chain(new).collect();
     for prefix in &scope.prefixes {

@@ -190,7 +190,8 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
         })
     });
     match outcome {
-        // Another NBD server may own the port. If the gateway does, it refuses the unannounced guest.
+        // Only warn, because the guest's disks may be on another NBD server. If they are on the gateway, the gateway itself
+        // refuses a guest whose handover was not announced.
         Err(failure)
             if vhost_user.is_empty()
                 && !sources.iter().any(|source| source.uses_socket(&socket)) =>
@@ -219,7 +220,7 @@ fn await_gateway(deadline: Instant, is_down: impl Fn() -> bool) {
 }
 
 fn await_cluster(file: &GatewayFile, endpoints: &[String], volume: &str) -> Result<(), Failure> {
-    // One long call would also wait long for each dead node.
+    // Repeat short calls, because one call with a long timeout would also wait long for each dead meta node.
     let cluster = cluster(file, endpoints, CALL_TIMEOUT)?;
     let runtime = runtime()?;
     let deadline = Instant::now() + CLUSTER_WAIT;

@@ -60,7 +60,7 @@ fn policy_form(settings: &rpc::PolicySettings) -> Value {
     form
 }
 
-/// Gives each setting the first spelling that its parser reads back exactly.
+/// Formats each limit as a rate, a duration or a plain value, choosing the first form that parses back to the stored value.
 pub(super) fn limits(limits: &rpc::VolumeLimits) -> Value {
     let field = |&setting: &LimitSetting| {
         let stored = limits.get(setting)?;

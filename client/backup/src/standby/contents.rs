@@ -149,7 +149,7 @@ impl Known {
     }
 }
 
-/// Writes the blocks of `data` that the device does not have, so that its snapshots preserve no others.
+/// Writes only the blocks of `data` that differ on the device, so that its snapshots need not preserve unchanged blocks.
 async fn write_difference(
     device: &impl BlockDevice,
     offset: u64,
@@ -181,7 +181,7 @@ pub struct Delta<'a> {
     backup: &'a Backup,
     /// Positions only: the hashes would take 32 MiB per TiB.
     chunks: ChunksToRead,
-    /// Those of `chunks` that have data on the device, which is compared block by block.
+    /// The subset of `chunks` for which the device already has data. These chunks are compared block by block.
     present: ChunksToRead,
     data_bytes: u64,
 }

@@ -80,7 +80,7 @@ fn found_or_broken<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T
     if path.is_symlink() { result.map(Some) } else { found(result) }
 }
 
-/// Closes the prepared directory of a new repository to users outside its group, unless they are meant to write to it.
+/// Removes the permissions of "others" from a new repository's empty directory, unless the directory is world-writable.
 fn restrict_if_empty(root: &Path) -> io::Result<()> {
     let mode = fs::metadata(root)?.mode();
     let is_empty = read_directory(root)?.iter().all(|(name, _)| name == "lost+found");

@@ -1,7 +1,7 @@
 //! Creates and expands volumes.
 //!
-//! A volume is built under a hidden name and renamed last, so a volume that has its id is complete. Every step
-//! before the rename can be repeated.
+//! A volume is built under a hidden name and renamed to its CSI volume id last, so a volume with that name is complete. Every
+//! step before the rename can be repeated.
 
 use tidewater_client::{MetaError, SnapshotError, keys::Secret, rpc};
 use tonic::{Code, Status};
@@ -213,7 +213,7 @@ async fn resume(
     name: &str,
 ) -> Result<Option<rpc::Volume>, Status> {
     let Some(volume) = backend.find_volume(name).await? else { return Ok(None) };
-    // Without a parent, a flattened clone and an empty volume look alike.
+    // Reuse only a volume that still has a parent, because a flattened clone cannot be told from an empty volume.
     let is_usable = !volume.parent.is_empty() && order.is_source_of(backend, &volume);
     if is_usable {
         return Ok(Some(volume));

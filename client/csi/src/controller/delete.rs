@@ -1,4 +1,4 @@
-//! Deletes volumes. One that snapshots or clones depend on is hidden instead, until they are gone.
+//! Deletes volumes. A volume that snapshots or clones depend on is hidden instead, until they are gone.
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +21,10 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 /// Holders send a heartbeat every 2 s.
 const HOLDER_SILENCE_MS: u64 = 12_000;
-/// The silence may stem from an outage of the meta nodes, so a holder gets this long after they have answered.
+/// Extra time for a silent holder to send a heartbeat, because an outage of the meta nodes may have caused its silence.
 const HOLDER_GRACE: Duration = Duration::from_secs(6);
 
-/// Whether the snapshot's volume must be kept. The snapshots of admins and schedules go with their volume.
+/// Whether the snapshot's volume must be kept. Snapshots that admins or schedules took are deleted with their volume.
 fn is_needed(snapshot: &rpc::Snapshot) -> bool {
     names::is_requested(&snapshot.name) || !snapshot.clones.is_empty()
 }

@@ -16,7 +16,7 @@ use crate::{kubernetes::has_finished, status::code_of};
 
 /// Silence after which a heartbeat has expired. Holders send one every 2 s.
 const EXPIRY: Duration = Duration::from_secs(12);
-/// The age of a heartbeat includes an outage of the meta nodes, so a holder gets this long after they answer again.
+/// The minimum time to watch a holder before fencing it, because an outage of the meta nodes also makes heartbeats look old.
 const WATCH_MIN: Duration = Duration::from_secs(4);
 const WATCH_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(250);
@@ -33,8 +33,8 @@ fn age(attachment: &rpc::Attachment) -> Option<Duration> {
     attachment.heartbeat_age_ms.map(Duration::from_millis)
 }
 
-/// Judges a holder by the ages of its heartbeat at the previous look and now, `watched` after the first look. A holder
-/// that sends no heartbeats cannot be judged, and counts as alive.
+/// Judges a holder by the age of its heartbeat at the previous poll (`before`) and at this one (`now`). `watched` is the time
+/// since the first poll. A holder that sends no heartbeats cannot be judged, and counts as alive.
 fn judge(before: Option<Duration>, now: Option<Duration>, watched: Duration) -> HolderLiveness {
     match now {
         Some(age) if now >= before && age >= EXPIRY && watched >= WATCH_MIN => {

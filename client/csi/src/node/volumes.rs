@@ -308,12 +308,12 @@ impl Volumes {
 
     /// Each publication with its mount.
     pub(super) fn published(&self) -> Vec<(Publication, Mount)> {
-        // In this order, no publication is newer than the list of mounts.
+        // Read the publications first, so that none of them is newer than the list of mounts.
         let publications = self.publications.all();
         let mounts = self.server.all_mounts().unwrap_or_default();
         let with_mount = |publication: Publication| {
             let own: Vec<_> = mounts.iter().filter(|m| m.volume == publication.volume).collect();
-            // Reading the mount table is slow, and only needed beside a lost mount.
+            // Reading the mount table is slow, and only needed if the volume has several mounts because one was lost.
             let mount = own.iter().copied().find(|mount| {
                 own.len() == 1 || matches!(mount.is_read_only_at(&publication.target), Ok(Some(_)))
             })?;

@@ -40,9 +40,9 @@ use crate::{
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session whose queue is full does not answer.
+/// How long to wait for a session to report whether it is fenced. A session whose queue is full does not answer.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// An older request counts as a problem.
+/// A mount is reported as having a problem once an I/O request has waited this long.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Serves the mounts and raw devices that are recorded in one directory. Clones share them.
@@ -145,7 +145,7 @@ impl SharedServer {
         }
     }
 
-    /// Starts a thread that continues the mount as soon as its server is gone, unless it has one.
+    /// Starts a thread that resumes the mount as soon as its previous server is gone, unless the mount already has a thread.
     fn adopt(&self, entry: Entry, connection: File) -> io::Result<()> {
         let name = entry.name();
         let connection = Arc::new(connection);
@@ -174,7 +174,7 @@ impl SharedServer {
         let cluster = &self.0.cluster;
         let expected = entry.record()?.cluster;
         self.0.runtime.block_on(async {
-            // Another cluster would report that the attachment has ended, and the mount would be lost.
+            // Wait while the wrong cluster answers. It would report that the attachment has ended, and the mount would be lost.
             while let Ok(status) = cluster.status(rpc::StatusRequest {}).await
                 && status.cluster != expected
             {
@@ -367,7 +367,7 @@ impl SharedServer {
         unbind(directory)
     }
 
-    /// Waits until this process can exit without losing a mount, which needs a keeper unless there is none to keep.
+    /// Waits until this process can exit without losing a mount: the keeper has agreed, or no mount can be handed over.
     pub fn leave(&self) {
         let mut table = self.table();
         table.is_leaving = true;

@@ -147,7 +147,7 @@ impl Disk {
         } else if self.last_used.elapsed() < LINGER {
             return;
         }
-        // An attachment has one name, so a disk that several machines share keeps the gateway's.
+        // An attachment has only one program name, so a disk that several virtual machines share keeps the gateway's name.
         let program = programs.pop_first().filter(|name| programs.is_empty() && is_granted(name));
         let Some(export) = self.export.upgrade() else { return };
         let session = export.remote.call(|export| async move { export.device().session_id() });

@@ -145,7 +145,7 @@ impl<'a> Manager<'a> {
                     continue;
                 }
                 _ = tick.tick(), if !is_settled => {
-                    // In this order, no change falls between the scan and the subscription.
+                    // Subscribe before scanning the exports, so that no change between the two steps is missed.
                     changed.set(ANNOUNCED.notified());
                     is_settled = self.wanted.is_settled(&self.attached);
                     if is_settled {
@@ -177,7 +177,8 @@ impl<'a> Manager<'a> {
         while let Some(done) = self.under_way.next().await {
             self.finish(done);
         }
-        // A session may have missed a handover, in which a release would pass a reconnecting client's lock to another host.
+        // Refresh these sessions first, in case one has missed a handover. Releasing its attachment would then pass the lock to
+        // another host, although a client may still reconnect here.
         let mut released = self.attached();
         released.retain(|export| {
             self.tasks.store.read(export.name(), ExportRecord::awaits_reconnect)

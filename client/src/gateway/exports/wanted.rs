@@ -37,8 +37,8 @@ struct Wanted {
     config: ExportConfig,
     /// The time of the next attempt to attach it. `None` after a configured export was fenced.
     due: Option<Instant>,
-    /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
-    /// holder let go.
+    /// The export was fenced, so it gets one attach attempt per reload. Retries would seize the volume as
+    /// soon as its new holder detached.
     was_fenced: bool,
     /// The last attempt found another holder.
     is_held_elsewhere: bool,
@@ -62,7 +62,8 @@ impl Wanted {
         Self { config, due: now, last_used: now, ..Self::default() }
     }
 
-    /// A handover may have been announced, or the key installed, since the last attempt.
+    /// Whether a client's request triggers a retry at once. A handover may have been announced, or the key
+    /// installed, since the last attempt.
     fn retries_for_clients(&self) -> bool {
         self.is_held_elsewhere || self.lacks_key
     }
@@ -108,7 +109,7 @@ impl<'a> WantedExports<'a> {
         }
         self.listed = names;
         for mut config in configs {
-            // A pending export keeps the policy that a failed attempt has left it.
+            // If a failed attach has reduced the export's take-over policy from `Any` to `Own`, a reload must not restore `Any`.
             if let Some(known) = self.wanted.get(config.name())
                 && config.take_over == TakeOver::Any
                 && known.config.take_over == TakeOver::Own
@@ -321,7 +322,8 @@ impl<'a> WantedExports<'a> {
         false
     }
 
-    /// Records the end of an attachment. If it `was_taken` while on offer, a permanent export waits for a reload.
+    /// Records the end of an attachment. If the volume `was_taken` while the export was offered to clients, a permanent export is
+    /// not attached again until a reload.
     pub(super) fn fenced(&mut self, name: &str, was_taken: bool) {
         let Some(wanted) = self.wanted.get_mut(name) else { return };
         // If the export was already being replaced, the replacement proceeds.

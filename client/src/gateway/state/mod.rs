@@ -46,8 +46,8 @@ impl StateStore {
         Self { directory, endpoints, ..Self::default() }
     }
 
-    /// Whether the clients are meant to outlive a restart. It holds even if they cannot be recorded: a volume
-    /// that stays attached needs an administrator, but one that is released may change behind its client.
+    /// Whether clients are meant to outlive a restart of the gateway. This is true even if their records cannot be saved: a
+    /// volume that stays attached only needs an administrator, but a released volume may change without its client's knowledge.
     pub(crate) fn has_directory(&self) -> bool {
         self.directory.is_some()
     }

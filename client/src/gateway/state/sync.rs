@@ -1,6 +1,7 @@
 //! Exchanges the marks of clients with the meta leader, so that they outlast the gateway and its state directory.
 //!
-//! No connection waits for a write. The state directory has a change at once, and the leader one commit later.
+//! No connection waits for a mark to be replicated. A change is saved in the state directory at once, and
+//! reaches the leader one commit later.
 
 use std::{
     cell::RefCell,
@@ -66,7 +67,7 @@ impl StateStore {
         let turn = self.backlog.turn(export);
         let _turn = turn.lock().await;
         let request = self.read(export, |record| record.request(volume));
-        // The retry also covers a caller that stops waiting.
+        // Mark the exchange as failed in advance, so that it is also retried if the caller drops this future.
         if !request.marks.is_empty() || !request.removed.is_empty() {
             self.backlog.failed.borrow_mut().insert(export.to_owned());
         }

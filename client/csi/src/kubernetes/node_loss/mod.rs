@@ -29,7 +29,7 @@ use super::reconcile::{Context, Error, within};
 use crate::status::{found, of_meta};
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Without a suspect, a pass makes no calls.
+/// The pause between passes while no node is suspected. It can be short, because such a pass makes no calls.
 const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has been silent for this long is examined only every `SLOW_PASSES` passes.
 const URGENT_FOR: Duration = Duration::from_mins(1);
@@ -59,7 +59,8 @@ fn with<T>(
     action(detector, started.elapsed())
 }
 
-/// Polls the meta nodes and the kubelets' leases. Unlike a watch, a poll shows when nothing could have been heard.
+/// Polls the meta nodes and the kubelets' leases. Unlike a watch, a poll distinguishes a silent node from an outage during which
+/// no heartbeat could have been observed.
 pub(super) async fn observe(
     client: &Client,
     cluster: &Cluster,
@@ -73,7 +74,7 @@ pub(super) async fn observe(
 
 async fn observe_meta(cluster: &Cluster, observations: &RefCell<Observations>) -> Infallible {
     loop {
-        // The leader confirms its quorum before it finds that no volume has the empty name.
+        // Look up the empty volume name as a probe. Even the "not found" reply proves that the leader has a quorum.
         match found(cluster.get_volume(rpc::GetVolumeRequest::default()).await) {
             Ok(_) => with(observations, Detector::meta_answered),
             Err(error) => tracing::warn!(%error, "cannot detect lost nodes without the meta nodes"),
@@ -212,12 +213,12 @@ impl Evictor<'_> {
     async fn delete(&self, node: &str, pod: &Pod) -> Result<(), Error> {
         let namespace = pod.namespace().unwrap_or_default();
         let name = pod.name_any();
-        // A pod that its own finalizers hold has nothing more to gain.
+        // The pod is already force-deleted, and remains only because of its finalizers.
         if pod.metadata.deletion_grace_period_seconds == Some(0) {
             return Ok(());
         }
         let pods = Api::<Pod>::namespaced(self.context.client.clone(), &namespace);
-        // A stateful set reuses the name, so the UID keeps the replacement safe.
+        // A stateful set gives the replacement pod the same name. The UID precondition keeps that pod from being deleted.
         let same = Preconditions { uid: pod.uid(), resource_version: None };
         let at_once = DeleteParams::default().grace_period(0).preconditions(same);
         within(CALL_TIMEOUT, pods.delete_opt(&name, &at_once)).await?;

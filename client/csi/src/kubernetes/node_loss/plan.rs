@@ -68,7 +68,7 @@ impl<'a> Inventory<'a> {
     /// Whether the heartbeats of all attachments on `node` have expired. Otherwise only its kubelet is down.
     pub(super) fn is_lost(&self, node: &str, kubelet_silence: Duration) -> bool {
         let holders = self.attachments_on(node);
-        // Without a holder, the kubelet is the only evidence.
+        // If the node has no attachments, the kubelet's silence is the only evidence that the node is lost.
         (!holders.is_empty() || kubelet_silence >= KUBELET_SILENCE)
             && holders.iter().all(|(_, holder)| has_expired(holder.heartbeat_age_ms))
     }

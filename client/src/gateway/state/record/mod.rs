@@ -3,8 +3,9 @@
 //! A client that reconnects still has its cache. If the volume's contents may have changed in between, the client is
 //! *stale*, and all its requests fail (INV-CONTINUITY). The serde names are the state directory's format.
 //!
-//! A user or an address may stand for several clients, so no connection from there proves that the interrupted client
-//! has returned. Its entry therefore *lasts* until an operator clears it in the replicated state.
+//! A user or an address may stand for several clients, so a new connection from that user or address does
+//! not prove that the interrupted client has returned. The client's entry therefore *lasts* until an
+//! operator clears its *mark*, the entry's copy in the replicated state.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod replication;
@@ -22,7 +23,7 @@ use super::{
 
 /// Maximum number of interrupted connections in a record. The oldest remains only in the replicated state.
 const INTERRUPTED_MAX: usize = 256;
-/// Maximum number of removals that wait for the leader. The oldest mark is left behind.
+/// Maximum number of marks that wait for the leader to remove them. Beyond it, the oldest mark stays on the leader.
 const REMOVED_MAX: usize = 512;
 
 /// Identifies a volume's contents for as long as no other writer attaches it.
@@ -51,7 +52,7 @@ struct Entry {
     /// The id of its mark in the replicated state.
     #[serde(default = "new_mark_id")]
     id: u64,
-    /// The foreign mark that it takes over, until the leader has confirmed that.
+    /// The id of another gateway's mark that this entry replaces. Kept until the leader has confirmed the replacement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaces: Option<u64>,
     #[serde(rename = "peer")]
@@ -275,12 +276,12 @@ impl ExportRecord {
         self.interrupted(client).is_some()
     }
 
-    /// Whether an entry of `client` outlasts the connections that reopen it.
+    /// Whether `client` may stand for several clients, so that its entry must remain even after a reconnection has ended.
     pub(crate) fn is_ambiguous(&self, client: ClientId) -> bool {
         self.is_replicated && !client.is_process()
     }
 
-    /// Whether the entries alone decide about `client`, whatever other gateways have stored.
+    /// Whether this record's own entries determine if `client` is stale, regardless of the marks of other gateways.
     fn is_known(&self, client: ClientId) -> bool {
         let mut own = self.entries.iter().filter(|entry| entry.client == client);
         !self.is_ambiguous(client) && own.any(|entry| entry.connection.is_none() || !entry.is_stale)
@@ -324,7 +325,7 @@ impl ExportRecord {
         self.entries.iter().position(|entry| entry.client == client && entry.connection.is_none())
     }
 
-    /// The client that excludes `client` from an export for one client.
+    /// For an export that is limited to one client, the other client that keeps `client` from connecting.
     pub(crate) fn other_client(&self, client: ClientId) -> Option<ClientId> {
         if !self.is_ambiguous(client) && self.reconnects(client) {
             return None;
@@ -388,7 +389,7 @@ impl ExportRecord {
         match departure {
             Departure::CutOff => {}
             Departure::Reset if lasts => entry.absence = Absence::MayHaveLeft,
-            // The kernel, and no network, resets a connection of a known process.
+            // A known process is local, so its reset cannot come from the network, and counts as leaving in the next arm.
             Departure::Reset if self.is_replicated && !client.is_process() => {
                 entry.absence = Absence::Reset;
             }
@@ -406,7 +407,7 @@ impl ExportRecord {
         }
     }
 
-    /// Updates the interrupted connections with the identity of a `client` that has closed another one.
+    /// Called when `client` has closed a connection. Updates the interrupted connections that have the same identity.
     fn note_leaving(&mut self, client: ClientId, has_written: bool) {
         let is_ambiguous = self.is_ambiguous(client);
         let is_sibling = |entry: &Entry| entry.client == client && entry.connection.is_none();
