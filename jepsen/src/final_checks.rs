@@ -18,11 +18,11 @@ use crate::{
 
 /// Timeout for an administrative action on a healthy cluster.
 const LIMIT: Duration = Duration::from_mins(1);
-/// Registers of one final read, where they lie side by side.
+/// The number of registers that one final read covers, if the registers are contiguous.
 const FINAL_SPAN: u32 = 64;
 /// Maximum number of findings reported per data directory.
 const REPORTED_MAX: usize = 3;
-/// Exit code of `verify-store` where it found something.
+/// The exit code of `verify-store` when it finds a problem.
 const UNHEALTHY: i32 = 6;
 /// The state that `verify-store` reports for a complete replica.
 const WHOLE: &str = "whole";

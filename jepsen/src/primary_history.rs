@@ -85,7 +85,7 @@ struct Known {
     epochs: BTreeMap<SegmentId, BTreeMap<Epoch, Token>>,
     /// For each primary: the time of its first reply, and the send time of the last probe it answered.
     tenures: BTreeMap<Tenure, (u64, u64)>,
-    /// The segment that is asked for first in the next round.
+    /// The position of the first segment to probe in the next round.
     next: usize,
 }
 

@@ -13,13 +13,13 @@ use std::{
 
 use crate::history::{Event, Kind, Op, Process, RegisterValue, Value, write_json};
 
-/// Events of one run; beyond it the run ends early. About a gigabyte of memory.
+/// The most events in one run, which take about a gigabyte of memory. A run that reaches this limit ends early.
 const EVENTS_MAX: usize = 4_000_000;
 /// A written value is the process number shifted by this many bits, plus a counter. It fits JSON's 53-bit
 /// integers.
 const COUNTER_BITS: u32 = 24;
 
-/// The history of a run in the making. The lock orders events of all threads by time.
+/// Records the history of a run in progress. The lock orders the events of all threads by time.
 pub(crate) struct Recorder {
     begun: Instant,
     next_process: AtomicU64,
@@ -31,7 +31,7 @@ struct Recording {
     /// Processes with an operation in flight.
     open: BTreeSet<u64>,
     out: BufWriter<File>,
-    /// The first failure to write; the run is of no use after it.
+    /// The first error in writing the history file. Such an error invalidates the run.
     broken: Option<io::Error>,
 }
 
@@ -52,7 +52,7 @@ impl Recorder {
         self.begun.elapsed().as_nanos() as u64
     }
 
-    /// Stamps and keeps an event.
+    /// Timestamps an event and appends it to the history.
     fn put(&self, event: Event) {
         let mut state = self.state();
         let event = Event { time: self.now(), ..event };

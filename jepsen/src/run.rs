@@ -85,7 +85,7 @@ pub struct Outcome {
     pub bites: Vec<Bite>,
     /// Problems outside the checkers' scope, such as unexpected exits and timeouts.
     pub trouble: Vec<String>,
-    /// Kinds of faults that this machine cannot do, and why.
+    /// The kinds of fault that this machine cannot inject, and the reason.
     pub left_out: Option<LeftOut>,
     /// The complete history.
     pub events: Vec<Event>,
@@ -101,7 +101,7 @@ pub struct LeftOut {
 }
 
 impl Outcome {
-    /// The verdict on what clients saw; a run that did not go as planned proves nothing.
+    /// The worst verdict of the checkers. At best unknown if the run had any `trouble`.
     pub fn judged(&self) -> Rank {
         let worst = CheckVerdict::worst(self.verdicts.iter().map(|(_, verdict)| verdict));
         if self.trouble.is_empty() { worst } else { worst.max(Rank::Unknown) }
@@ -270,7 +270,7 @@ fn start(
     };
     let devices_of = match spec.nemesis {
         Nemesis::Saturation => (0..CHUNKSERVERS).map(unequal).collect(),
-        // A device pauses alone only if its tier has another.
+        // Give the tier a second device, because a device can be paused on its own only if its tier has another.
         Nemesis::LastingDisks => (0..CHUNKSERVERS).map(|server| (server, unequal(1).1)).collect(),
         nemesis => nemesis.migrates().then(|| (SLOW_SERVER, slow.to_vec())).into_iter().collect(),
     };
@@ -434,7 +434,7 @@ fn work(
         recorder.nemesis(Op::Stage, Stage::Healed.name());
         stop.store(true, Ordering::Relaxed);
         let worked = load.join();
-        // Before the wait for recovery, so that no migration starts after it.
+        // Join the planner's driver before waiting for recovery, so that no migration starts afterwards.
         let planned = planner.join().map_err(|_| anyhow::anyhow!("the planner's driver panicked"));
         wait(RECOVERY_TIMEOUT, || operator.iter().all(ScopedJoinHandle::is_finished));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });

@@ -22,12 +22,13 @@ use super::{
     roster::{Occasion, PERIOD, Registered, Roster, Schedule},
 };
 
-/// A hung node must leave time to reach another one well before an attachment expires.
+/// Short enough that, if one meta node hangs, the heartbeat reaches another well before an attachment expires.
 pub(super) const CALL: CallTimeouts =
     CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
 /// An unanswered heartbeat is also sent through the followers after this time, because it may report a broken link.
 const HEDGE: Duration = Duration::from_millis(500);
-/// Failed detaches kept per cluster. The holders of any others are reported as dead.
+/// The most failed detaches that are kept for retry per cluster. Beyond that, the attachment stays and its holder is
+/// reported as dead.
 const DETACHES_MAX: usize = 10_000;
 /// Failed detaches repeated per period.
 const DETACHES_AT_ONCE: usize = 32;
@@ -149,7 +150,8 @@ async fn run(meta: &MetaClient, target: &Caller, signals: &Signals) {
         match answer {
             Ok(reply) => {
                 with_roster(target, |roster| roster.take_reply(reply));
-                // Only the heartbeat shows that these addresses still belong to the same cluster.
+                // Retry detaches only after a successful heartbeat, which shows that these addresses still belong to the
+                // same cluster.
                 repeat_detaches(meta, target).await;
             }
             Err(error) => {

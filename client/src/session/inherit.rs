@@ -64,9 +64,9 @@ pub(super) struct Parent<D: Dial> {
     is_needed: Cell<bool>,
     /// When a slow read last checked for a flatten.
     checked: Cell<Instant>,
-    /// Only a hint, unless the session `is_alone`.
+    /// The blocks that are known to be inherited. Only a hint, unless `is_alone` is set.
     cache: RefCell<InheritedCache>,
-    /// No other session can write to what this one reads, without fencing it first.
+    /// Whether no other session can change this session's data without first fencing this session.
     is_alone: bool,
 }
 
@@ -230,7 +230,7 @@ impl<D: Dial> Layer<D> {
         Ok(None)
     }
 
-    /// The parent of a snapshot, if the snapshot is known to inherit all of a range within one chunk from it.
+    /// Returns the parent if this layer is known to inherit the whole range from it. The range must lie within one chunk.
     fn parent_with(&self, offset: u64, len: u64) -> Option<&Parent<D>> {
         let parent = self.needed_parent().filter(|_| self.inherited_len(offset, len) == len)?;
         let part = self.part_at(offset, len);
@@ -239,7 +239,7 @@ impl<D: Dial> Layer<D> {
         is_inherited.then_some(parent)
     }
 
-    /// What the session has learned to be inherited. It learns nothing while the source of a handover still writes.
+    /// The cache of inherited blocks. `None` if no parent is needed, or while the source of a handover may still write.
     fn cache(&self) -> Option<&RefCell<InheritedCache>> {
         let is_incoming = self.session.lock.ownership().stage == rpc::HandoverStage::Incoming;
         self.needed_parent().filter(|_| !is_incoming).map(|parent| &parent.cache)
@@ -342,7 +342,8 @@ impl<D: Dial> Layer<D> {
         Ok(Some(padded.freeze()))
     }
 
-    /// Pauses before asking again a primary that expects a parent which this session does not have.
+    /// Pauses before a retry, when the primary has yet to learn of a flatten and still refers to the parent. Fails after
+    /// the I/O timeout.
     async fn await_flatten(&self, part: Part, since: Instant) -> Result<(), BlockError> {
         if since.elapsed() >= self.router().io_timeout {
             let offset = self.offset_of(part);
@@ -492,7 +493,7 @@ impl<D: Dial> Layer<D> {
         self.copy_up(offset, CHUNK_BYTES).await
     }
 
-    /// Copies up the blocks that `part` covers only in part, or else the block that it compares.
+    /// Copies up the partly covered blocks at the edges of `part`. If there are none, copies up its first block, for a compare.
     async fn copy_up_edges(&self, part: Part) -> Result<bool, BlockError> {
         let mut blocks: Vec<u32> = part.extent.edge_blocks().collect();
         if blocks.is_empty() {
@@ -586,8 +587,9 @@ impl<D: Dial> Layer<D> {
         self.runs(part, ask).await
     }
 
-    /// The blocks of one segment that may differ between two snapshots, or without `since` those of the chunks that
-    /// `of` stores, by chunk. `None` for `of` stands for the live volume. The blocks end at the session's size.
+    /// Returns, by chunk, the blocks of one segment that may differ between the snapshots `since` and `of`. Without
+    /// `since`, returns the blocks of the chunks that `of` stores. If `of` is `None`, the live volume is used. Blocks
+    /// beyond the session's size are omitted.
     pub(crate) async fn map_segment(
         &self,
         segment: u32,

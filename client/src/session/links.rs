@@ -31,7 +31,7 @@ use super::{
 
 /// Timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A probe may take this many steps. Counting them keeps a stall of this process from failing the probe.
+/// A probe times out after this many waits of `PROBE_STEP`. Unlike a single deadline, this tolerates a stall of this process.
 const PROBE_STEPS: u32 = 10;
 const PROBE_STEP: Duration = Duration::from_millis(100);
 
@@ -77,7 +77,7 @@ struct Up<S> {
 struct Link<S> {
     state: RefCell<LinkState<S>>,
     changed: Notify,
-    /// Outlives the connections.
+    /// The shard's congestion state, which is kept across reconnections.
     congestion: Rc<RefCell<Congestion>>,
 }
 
@@ -108,8 +108,8 @@ impl<D: Dial> Links<D> {
         Self { dial, hello, alias, attempts, table, next_id: Cell::new(1) }
     }
 
-    /// Changes the program and instance for which servers count the requests. They read those only in a handshake, so
-    /// the connections are closed, and open requests are retried.
+    /// Changes the program and instance to which servers attribute the requests. Servers read these names only in a
+    /// handshake, so this closes the connections, and open requests are retried.
     pub(super) fn set_alias(&self, alias: Option<&(String, String)>) {
         if self.alias.replace(alias.cloned()).as_ref() != alias {
             self.close_all();
@@ -195,7 +195,7 @@ impl<D: Dial> Links<D> {
         Ok((reader, sender, welcome.features))
     }
 
-    /// Exchanges a large handshake with a shard on a connection of its own.
+    /// Tests the path to a shard by sending a padded handshake on a separate connection.
     pub(super) async fn probe(
         &self,
         key: ShardKey,

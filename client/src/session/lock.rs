@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{changes, error::Kind, retry::Event};
 
-/// The leader holds a claim for up to 3 s, and 2 s more for its snapshot. A call that times out is repeated.
+/// The leader may delay its answer to a claim by 3 s, and by 2 s more to take a snapshot. A call that times out is repeated.
 const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(4), total: Duration::from_secs(6) };
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -43,9 +43,10 @@ pub(super) struct Lock {
     /// The cluster to which heartbeats go.
     pub(super) target: Option<Target>,
     ownership: Cell<Ownership>,
-    /// [`OwnershipState::Ended`] for any thread, also after a clean close. The heartbeat thread sets it for an expiring session.
+    /// Shows other threads that the state is [`OwnershipState::Ended`], even after a clean close. The heartbeat thread
+    /// also sets this flag for an expiring session.
     pub(super) fenced: Arc<AtomicBool>,
-    /// [`Ownership::stage`] for any thread.
+    /// Publishes [`Ownership::stage`] to other threads.
     pub(super) stage: watch::Sender<Stage>,
     /// Lets concurrent writes share one claim.
     claiming: Mutex<()>,
@@ -108,7 +109,7 @@ impl Lock {
         let before = self.ownership.replace(ownership);
         if before.stage != ownership.stage {
             self.stage.send_replace(ownership.stage);
-            // The answer may have been overtaken, so each change is checked with the leader.
+            // The leader's answers can arrive out of order, so each change of stage is confirmed with the leader.
             self.changed.notify_one();
         }
         if (before.state, before.stage) != (ownership.state, ownership.stage) {
@@ -173,7 +174,7 @@ impl Lock {
         if self.last_request.get() != last_request || has_requests() {
             return !self.decline().await;
         }
-        // The destination may have left meanwhile, and an overtaken answer may show a claim that was declined.
+        // Confirm the claim: the destination may have left meanwhile, or a stale answer may have shown a declined claim.
         let answer = self.watch(Stage::None).await;
         let is_confirmed = answer.as_ref().is_ok_and(|own| own.handover() == Stage::Claimed);
         self.take_answer(Call::Watch, answer).await;
@@ -235,7 +236,7 @@ impl Lock {
         match self.attachment().await {
             Ok(own) => {
                 self.step(Input::Answer(Call::Check(wanted), &own));
-                // With an older token, the server that refused is ahead of the node that answered.
+                // If the token is still too old, the meta node that answered lags behind the server that refused the request.
                 if Token(own.token) >= wanted { Event::TokenRaised } else { Event::MapUnavailable }
             }
             Err(error) if error.code == MetaCode::NotFound => {

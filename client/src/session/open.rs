@@ -48,7 +48,7 @@ impl LocalVolume {
         let mut options = options.clone().intending(intent);
         options.holder.process = Some(super::process::own());
         let access = Box::pin(options.access.clone().resolve(&meta, ATTACH, volume));
-        // After a cancellation, the attach reports that itself.
+        // If the caller cancels, continue anyway: the attach below reports the cancellation.
         let access = options.given_up.run_until_cancelled(access).await;
         options.access = access.unwrap_or(Ok(Access::Plain)).map_err(failed)?;
         let mut opened = Self::open_in(environment, volume, &options, stats).await?;
@@ -168,7 +168,8 @@ impl Control for Ancestor {
         }))
     }
 
-    /// An image rarely changes, and thousands of clones may watch it. Each restart costs the leader three calls.
+    /// Long, because a parent image rarely changes and thousands of clones may watch it. Each restart of a watch costs
+    /// the leader three calls.
     fn watch_quiet_max(&self) -> Duration {
         Duration::from_mins(1)
     }

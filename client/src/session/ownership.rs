@@ -129,12 +129,13 @@ impl Ownership {
     }
 
     fn learn(&mut self, call: Call, own: &rpc::Attachment) {
-        // The leader passes each new token to the attachments that remain. A check takes only the token that it needs.
+        // The leader passes each new token to the remaining attachments. A check ignores a token older than the one it asked for.
         if !matches!(call, Call::Check(wanted) if Token(own.token) < wanted) {
             self.token = self.token.max(Token(own.token));
         }
-        // No attachment becomes a destination later, so such an answer is old or has no news. A destination that is not
-        // ready has lost its source, but some primary may still accept the source's writes.
+        // An attachment never returns to `Incoming`, so an answer with that stage is stale or changes nothing. A
+        // destination stays `Incoming` until it is `ready`, because until then some primary may still accept the source's
+        // writes.
         if own.handover() != Stage::Incoming && (own.ready || self.stage != Stage::Incoming) {
             self.stage = own.handover();
         }

@@ -17,7 +17,7 @@ use crate::{
     error::Kind,
 };
 
-/// More unchanged data than a guest writes before its first change.
+/// A client that rewrites this much data unchanged is taken to be copying the volume. A guest changes data sooner.
 const COPIED_BYTES: u64 = 16 << 20;
 /// Time for the source's QEMU to exit after a migration that has copied the volume.
 const SOURCE_EXIT_TIME: Duration = Duration::from_secs(10);
@@ -34,14 +34,14 @@ pub(super) struct Signs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteTreatment {
     Claim,
-    /// The write is either outdated, or the guest's first after a complete copy.
+    /// Wait for the source to detach. The write is either outdated copy data, or the guest's first write after a complete copy.
     AwaitSource,
-    /// The write must not wait, or it would erase the volume if the source died meanwhile.
+    /// Fail the write at once. If it waited and the source died meanwhile, it would erase the volume.
     Refuse,
 }
 
 impl Signs {
-    /// A gateway splits some zeroings into chunks, so the first chunk must suffice.
+    /// Detects an erasure of the volume. Zeroing the first chunk suffices, because a gateway splits some zeroings into chunks.
     fn note_zeroing(&mut self, offset: u64, len: u64, size_bytes: u64) {
         self.is_erasing |= offset == 0 && len >= CHUNK_BYTES.min(size_bytes);
     }
@@ -108,7 +108,7 @@ impl<D: Dial> LocalVolume<D> {
         self.session.lock.ownership().stage == HandoverStage::Incoming
     }
 
-    /// Returns false if the volume cannot be read.
+    /// Whether the volume already holds the data that `io` would write. Returns false if the volume cannot be read.
     async fn is_unchanged(&self, io: &Io) -> bool {
         match *io {
             Io::Write { offset, ref data, .. } => {

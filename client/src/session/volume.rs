@@ -62,7 +62,7 @@ pub(crate) struct LocalVolume<D: Dial = Sockets> {
     pub(super) layer: Layer<D>,
     /// Writes awaiting a flush. Always empty with durability `sync`.
     pub(super) unflushed: Rc<RefCell<Unflushed>>,
-    /// Records those writes for the process that would succeed this one.
+    /// Records the unflushed writes for a process that resumes this attachment.
     pub(super) resume_file: Option<Rc<RefCell<ResumeFile>>>,
 }
 
@@ -88,7 +88,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     pub(crate) fn use_reserve_for(&self, is_metadata: IsMetadata) {
-        // The router sees the outgoing ciphertext, which for a clone's copy-up never was plaintext here.
+        // The router sees only ciphertext, so decrypt it for `is_metadata`. A clone's copy-up has no plaintext to check earlier.
         self.router().is_metadata.get_or_init(|| match self.session.cipher.clone() {
             None => is_metadata,
             Some(xts) => Box::new(move |at, stored| is_metadata(at, &xts.decrypt(at, stored))),
@@ -100,12 +100,12 @@ impl<D: Dial> LocalVolume<D> {
         self.session.lock.check_token(Token(u64::MAX)).await;
     }
 
-    /// The stage of the volume's handover, for any thread.
+    /// Returns a receiver through which any thread can watch the stage of the volume's handover.
     pub(crate) fn handover(&self) -> watch::Receiver<HandoverStage> {
         self.session.lock.stage.subscribe()
     }
 
-    /// Brings that stage up to date. Fails without a leader, or if the attachment has ended.
+    /// Fetches the handover stage from the leader. Fails without a leader, or if the attachment has ended.
     pub(crate) async fn confirm_handover(&self) -> Result<(), MetaError> {
         let own = Box::pin(self.session.lock.watch(HandoverStage::None)).await?;
         self.session.lock.step(Input::Answer(Call::Check(Token(u64::MAX)), &own));
@@ -212,7 +212,7 @@ impl<D: Dial> LocalVolume<D> {
             io.check(self.session.info())?;
             let op = Op::of(&io);
             let (offset, len) = io.range().unwrap_or_default();
-            // This wait comes first, so that no timeout, latency or stall detector counts it.
+            // Wait for the throttle first, so that no timeout, latency or stall detector counts the wait.
             if let Some(bytes) = self.session.throttle.check(&io)
                 && !Box::pin(self.session.throttle.wait(bytes)).await
             {
@@ -247,7 +247,7 @@ impl<D: Dial> LocalVolume<D> {
                 };
                 slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?
             };
-            // This check follows the queue, because a source hands its lock over while it has all the slots.
+            // Check only after getting a queue slot, because a source hands its lock over while it holds all the slots.
             if self.session.lock.is_fenced() {
                 self.stats().record(op, len, started.elapsed(), false);
                 return Err(BlockError::refused(Kind::Fenced, offset, len));
@@ -302,7 +302,7 @@ impl<D: Dial> LocalVolume<D> {
         (first.extent.len() == len).then_some(first)
     }
 
-    /// Like [`Self::only_part`], but also `None` if the checksums are for an I/O thread to compute.
+    /// Like [`Self::only_part`], but also returns `None` if the write is so large that an I/O thread computes its checksums.
     fn only_small_part(&self, offset: u64, len: usize) -> Option<Part> {
         let is_small = self.router().offload.checksum_threads(len).is_none();
         self.only_part(offset, len as u64).filter(|_| is_small)

@@ -22,7 +22,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// A placement waits for probes and for servers for this many pauses, as in production.
+/// The most times that a placement is postponed by `PLACE_PAUSE` to wait for probes and servers, as in production.
 const PLACE_CHECKS: u32 = 90;
 const PLACE_PAUSE: Micros = 50 * MS;
 
@@ -99,7 +99,7 @@ impl World {
                 let command = Command::attach(&attach.volume, is_exclusive, attach.request);
                 return self.propose(command, Then::Attached(caller));
             }
-            // A session detaches only after an unanswered attach. Losing that call too leaves an unused attachment.
+            // A session detaches only after an unanswered attach. Drop the detach too, which leaves an unused attachment.
             MetaRequest::Detach(_) => return,
             MetaRequest::GetAttachment(get) => {
                 attachment(core, SessionId(get.session)).map(MetaReply::GetAttachment)

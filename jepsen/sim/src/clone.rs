@@ -65,7 +65,7 @@ impl World {
         self.copies().map(|(_, replica)| replica.inherited().partial_chunks()).sum()
     }
 
-    /// Widens some changes to half or all of their window, which in most windows is all that the chunks hold.
+    /// Widens some writes to half or all of their window of registers. In most windows, that covers all registers of a chunk.
     pub(crate) fn widen(&mut self, mut operation: Operation) -> Operation {
         if operation.op == Op::Write && self.random.chance(self.cloned.widening) {
             let window = self.settings.layout.window();
@@ -130,7 +130,7 @@ impl World {
         }
     }
 
-    /// Acts as the client library does for a clone. Returns the request's result unless it continues.
+    /// Handles a reply as the client library does for a clone. Returns the result, or `None` if another request must follow.
     pub(crate) fn follow_inheritance(
         &mut self,
         client: u32,

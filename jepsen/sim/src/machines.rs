@@ -199,7 +199,7 @@ impl Host for Machine {
 #[derive(Default)]
 struct Runnable {
     is_set: AtomicBool,
-    /// Stops the clock.
+    /// Wakes `advance_clock`, so that time stops advancing when a task can run.
     clock: AtomicWaker,
 }
 
@@ -324,7 +324,8 @@ impl Machines {
         self.runnable.is_set.store(true, Relaxed);
     }
 
-    /// Rounds down to the clock's resolution, so that a clock that loses a pause never runs backwards.
+    /// Sets the client's lease clock back. `by` is rounded down to whole milliseconds, so that subtracting a pause never
+    /// makes the clock run backwards.
     pub(crate) fn set_back_lease_clock(&self, client: u32, by: Micros) {
         *self.ports.borrow_mut().lost_time.entry(client).or_default() +=
             Duration::from_millis(by / MS);

@@ -270,7 +270,8 @@ impl World {
         if codes {
             world.start_coding();
         }
-        // Planted bugs and coding scenarios are found at known seeds, which a change of the planner would shift.
+        // Tests expect planted bugs and coding scenarios at known seeds. Those runs omit the planner, so that a change to
+        // the planner cannot affect them.
         if mutant.is_none() && scenario == Scenario::Ordinary {
             world.start_planner();
         }

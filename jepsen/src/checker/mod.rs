@@ -226,7 +226,7 @@ impl From<Malformed> for CheckVerdict {
 }
 
 impl CheckVerdict {
-    /// `Valid` where nothing was found.
+    /// Returns `Valid` if `found` is empty, and otherwise `Invalid`.
     fn of(found: Vec<Violation>) -> Self {
         if found.is_empty() { Self::Valid } else { Self::Invalid(found) }
     }
@@ -324,7 +324,7 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, CheckVer
     let is_known =
         |(_, verdict): &(_, CheckVerdict)| *verdict != CheckVerdict::Unknown(Undecided::Nothing);
     verdicts.extend(of_servers.into_iter().filter(is_known));
-    // One attachment is always made for the final reads; a fence needs two.
+    // The final reads always use one attachment. The fence check needs at least two.
     if events.iter().filter(|event| event.op == Op::Attach && event.kind == Kind::Ok).count() > 1 {
         verdicts.push(("fenced", fence(events)));
     }

@@ -11,7 +11,7 @@ use crate::{
 
 const SECOND: u64 = 1_000_000_000;
 const STUCK_AFTER: u64 = 10 * SECOND;
-/// Allowance for the way between the history and the client's session, at each end of an operation.
+/// Allowance for the delay between the recorded history and the client's session, at each end of an operation.
 const TRANSIT: u64 = SECOND;
 /// Time for an election and a heartbeat after a fault that may have prevented reports.
 const RECONNECT: u64 = 6 * SECOND;
@@ -33,8 +33,8 @@ fn sample(event: &Event) -> Option<Sample> {
 
 /// Checks every block operation against the samples of health that were taken while it was overdue.
 ///
-/// Only faults of chunkservers and of the links to them leave a client sure to run and to reach the leader. After any
-/// other fault, an operation's wait is counted anew.
+/// A fault that is not on a chunkserver or its links may stop a client, or cut it off from the leader. An operation's
+/// wait is therefore counted again from the end of such a fault.
 pub fn reported(events: &[Event]) -> CheckVerdict {
     let samples: Vec<_> = events.iter().filter_map(sample).collect();
     let long = long_operations(events);

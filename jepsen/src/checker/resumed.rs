@@ -10,7 +10,7 @@ use crate::{
 const SECOND: u64 = 1_000_000_000;
 /// The time that the cluster has to work around a fault.
 const RESUME_WITHIN: u64 = 15 * SECOND;
-/// From then on, the longest time that an operation may take, and that may pass without a success.
+/// After `RESUME_WITHIN`, the longest time that an operation may take, and the longest time without a successful operation.
 const STALL_MAX: u64 = 5 * SECOND;
 
 /// Judges each lasting fault from its deadline to its end. A run injects one at a time, into a healthy cluster, so a

@@ -58,7 +58,7 @@ const SOURCE: &str = "tidewater-disk-";
 pub enum Keep {
     /// All unsynced changes are lost.
     None,
-    /// A random half of the sectors survives, which tears writes, as does a prefix of the name changes.
+    /// A random half of the unsynced sectors survives, which tears writes. A prefix of the name changes also survives.
     Half,
     /// All unsynced changes survive.
     All,
@@ -71,7 +71,7 @@ pub struct Lost {
     pub sectors: u64,
     /// Sectors that were not synced and kept their new content.
     pub kept: u64,
-    /// Changes of names undone.
+    /// The number of name changes that were undone.
     pub names: u64,
 }
 
@@ -266,7 +266,7 @@ impl Drop for FaultyDisk {
     }
 }
 
-/// Unmounts the disks of owners that are gone.
+/// Unmounts the disks whose owner process has exited.
 fn sweep() -> io::Result<()> {
     for mount in mount_table::of_thread()? {
         let source = mount.mount_source.unwrap_or_default();
@@ -274,7 +274,7 @@ fn sweep() -> io::Result<()> {
         let is_gone = |owner: u32| !Path::new("/proc").join(owner.to_string()).exists();
         if owner.is_some_and(is_gone) {
             match unmount(&mount.mount_point, UnmountFlags::DETACH) {
-                // Another process swept it.
+                // Another process may have unmounted the disk already.
                 Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -28,7 +28,7 @@ use super::{
     unsynced::{SECTOR, Unsynced},
 };
 
-/// How far a misdirected write is off, bytes.
+/// The distance in bytes by which a misdirected write misses its offset.
 const MISDIRECTED_BYTES: u64 = 4096;
 
 /// An open file.
@@ -40,7 +40,7 @@ struct Handle {
     device: Option<u8>,
 }
 
-/// A power cut, step by step.
+/// The stages of a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Power {
     On,
@@ -114,7 +114,7 @@ impl DiskState {
         self.freed_bytes = self.space_left().map_or(0, |left| left + bytes);
     }
 
-    /// Takes the space for a range of a file, whose allocated blocks are assumed to be at its start.
+    /// Deducts the growth of a file from the free space. Assumes that the file's allocated blocks are at its start.
     fn grow(&mut self, handle: u64, offset: u64, len: u64) -> io::Result<()> {
         let allocated = self.handle(handle)?.file.metadata()?.blocks() * 512;
         if let needed @ 1.. = (offset + len).saturating_sub(allocated).min(len)

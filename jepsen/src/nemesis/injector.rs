@@ -92,7 +92,7 @@ pub(crate) struct FaultLayers<'a> {
 pub(crate) struct Users<'a> {
     pub(crate) gateways: &'a [Gateway<'a>],
     pub(crate) clients: &'a Clients,
-    /// A gateway loses the volume while it is paused, and has to be started anew.
+    /// Whether a paused gateway loses its attachment, and so must be restarted.
     pub(crate) contested: bool,
 }
 
@@ -407,7 +407,7 @@ impl<'c, 'a> Injector<'c, 'a> {
         self.disks_of(daemons).map(|(_, disk)| disk.corrupt_reads()).sum()
     }
 
-    /// Whether a fault of a disk has hit nothing yet, and may still.
+    /// Whether a disk fault has not affected any I/O yet, and its deadline has not passed.
     fn waits_for_a_hit(&self, Active { fault, daemons, rules, hits, until, .. }: &Active) -> bool {
         let count = |(daemon, rule): &(Daemon, RuleId)| {
             self.layers.disks?.of(*daemon).map(|d| d.hits(*rule))

@@ -33,7 +33,7 @@ use super::wire::{Happened, Wire};
 
 /// `TUNSETIFF` of `linux/if_tun.h`: names a TAP device.
 const TUNSETIFF: rustix::ioctl::Opcode = 0x4004_54ca;
-/// `IFF_TAP | IFF_NO_PI` of `linux/if_tun.h`: Ethernet frames, and nothing before them.
+/// `IFF_TAP | IFF_NO_PI` of `linux/if_tun.h`: Ethernet frames without a packet information header.
 const TAP: u16 = 0x1002;
 /// Longest frame, bytes; larger than any that is sent.
 const FRAME_BYTES: usize = 16 << 10;
@@ -62,7 +62,7 @@ struct Late {
 struct SwitchTables {
     ports: BTreeMap<[u8; ADDRESS], usize>,
     wires: Vec<Wire>,
-    /// When the last frame to each port is due, of those that stay in order.
+    /// For each port, the delivery time of the last frame that must stay in order.
     last_due: Vec<Instant>,
     late: BinaryHeap<Late>,
     happened: Happened,
@@ -71,7 +71,7 @@ struct SwitchTables {
 
 struct Shared {
     taps: Vec<OwnedFd>,
-    /// A lock because each port has a thread of its own.
+    /// Locked, because each port has its own thread.
     state: Mutex<SwitchTables>,
     changed: Condvar,
     is_over: AtomicBool,
@@ -83,7 +83,7 @@ pub(super) struct Switch {
 }
 
 impl Switch {
-    /// A switch with a port for each device. `seed` fixes what is drawn.
+    /// Starts a switch with a port for each device. `seed` determines the random choices.
     pub(super) fn start(taps: Vec<OwnedFd>, seed: u64) -> io::Result<Self> {
         let now = Instant::now();
         let state = SwitchTables {
@@ -173,7 +173,7 @@ impl Shared {
     }
 
     fn send(&self, port: usize, frame: &[u8]) {
-        // A device that is down or full drops it, as a network does.
+        // A device that is down or full drops the frame, as a real network does.
         let _sent = rustix::io::write(&self.taps[port], frame);
     }
 
@@ -262,7 +262,7 @@ pub(super) fn tap(name: &str, namespace: Option<&Path>) -> io::Result<OwnedFd> {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         request.name[..bytes.len()].copy_from_slice(bytes);
-        // SAFETY: the system reads and writes one `ifreq` there, which this has the size and shape of.
+        // SAFETY: the kernel reads and writes one `ifreq` through the pointer, and `Request` has the size and layout of `ifreq`.
         unsafe {
             let set = rustix::ioctl::Updater::<TUNSETIFF, Request>::new(&mut request);
             rustix::ioctl::ioctl(&tap, set)?;

@@ -1,4 +1,4 @@
-//! A run as one page without scripts or anything to load.
+//! Renders a run as a single HTML page without scripts or external resources.
 
 use super::{
     figures::{points, redundancy},

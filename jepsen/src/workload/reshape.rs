@@ -20,7 +20,7 @@ use crate::{
 const THREADS: u64 = 6;
 /// Registers of a chunk.
 const CHUNK: u64 = MIB / 4096;
-/// Registers of one read or write, at most; zeroes and discards reach to whole chunks.
+/// The most registers in one read or write. A zero or a discard may cover a whole chunk.
 const SPAN_MAX: u64 = 16;
 /// Bytes that the volume grows by.
 const STEP: u64 = 4 * MIB;
@@ -49,7 +49,7 @@ pub(super) fn run(context: &RunContext<'_>, layout: Layout, bytes_max: u64) -> a
     })
 }
 
-/// Grows the volume step by step. The new chunks are used when the attachment has heard of them.
+/// Grows the volume step by step. Clients use the new chunks once the attachment has learned the new size.
 fn grow<D: tidewater_client::BlockDevice>(
     context: &RunContext<'_>,
     disk: &Disk<D>,

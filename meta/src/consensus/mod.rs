@@ -92,7 +92,7 @@ pub(crate) struct Consensus<G = Raft> {
     pub(crate) disk: Arc<DiskMonitor>,
     /// Cancelled at shutdown, which interrupts every wait.
     pub(crate) closing: CancellationToken,
-    /// Only read to explain a refusal.
+    /// Used only to add the holder's status to a refusal.
     clients: Arc<Clients>,
     environment: Box<dyn Environment>,
 }
@@ -256,8 +256,8 @@ impl Consensus {
         }
     }
 
-    /// Names the request's authenticated caller as the command's actor. Before the raise, an old meta node may be
-    /// unable to read that.
+    /// Names the request's authenticated caller as the command's actor. Skipped until an old cluster's feature level has
+    /// been raised, because an old meta node may be unable to decode the actor.
     fn attributed(&self, command: Command) -> Command {
         match caller::caller().filter(|_| !self.live.awaits_raise()) {
             Some(caller) => Command::By { actor: caller.to_string(), command: command.into() },

@@ -1,8 +1,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Decides whether the chunkservers of a host can leave the cluster for good.
 //!
-//! A server that runs is drained, so redundancy never drops. The replicas of a lost server are stale once their sets
-//! have continued without them. Such a server leaves without a spare, so that its successor can take its name.
+//! A running server is drained, so redundancy never drops. The replicas of a lost server are stale once their sets have
+//! continued without them. A lost server leaves without waiting for a spare, so that its successor can take its name.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,7 @@ impl Departure<'_> {
         )
     }
 
-    /// Data that might exist only on `server`, and that a drain would not move.
+    /// Describes any data that might exist only on `server`, and that a drain would not move.
     fn loss(&self, server: ServerId) -> Option<String> {
         let state = self.state;
         if let Some(record) = state.replicated_on(server).find(|r| has_diverged_on(r, server)) {
@@ -98,7 +98,7 @@ impl Departure<'_> {
         ))
     }
 
-    /// A drain that could never finish.
+    /// Describes a segment for which too few hosts would remain, so that the drain could never finish.
     fn lack_of_hosts(&self) -> Option<String> {
         let state = self.state;
         let staying =

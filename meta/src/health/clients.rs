@@ -11,7 +11,7 @@ use tidewater_proto::{
 use super::detector::{Heartbeat, Millis};
 use crate::state::ClusterState;
 
-/// A report outlasts one failed heartbeat.
+/// How long a report stays valid. Long enough to outlast one failed heartbeat.
 const REPORT_TTL: Millis = 6_000;
 /// Entries of each kind that are kept per session.
 const ENTRIES_MAX: usize = 64;
@@ -57,7 +57,7 @@ impl Links {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientReports {
     sessions: BTreeMap<SessionId, Report>,
-    /// Each server's last heartbeat, and the time from which a failed probe is not the server's own fault.
+    /// The time of each server's last heartbeat, and the time from which failed probes count, after a stall or a restart.
     servers: BTreeMap<ServerId, (Millis, Millis)>,
     links: Links,
 }
@@ -126,7 +126,8 @@ impl ClientReports {
         for report in sessions.values() {
             for &link in &report.unreachable {
                 links.reported.insert(link);
-                // A killed server refuses probes before its heartbeats are missed, so wait for one more.
+                // A killed server refuses probes before its heartbeats are missed, so require a server heartbeat after
+                // the report.
                 let is_responsive = |&(heard, from): &(Millis, Millis)| {
                     let is_confirmed = heard >= report.at || links.avoided.contains_key(&link);
                     is_confirmed && report.at >= from && now <= heard + STALL

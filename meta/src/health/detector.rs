@@ -86,7 +86,7 @@ pub(crate) struct Detector {
     dead_after: Millis,
     /// Start of the grace period after an election or a local stall. Timeouts run from here at the earliest.
     grace_from: Millis,
-    /// End of the time that servers have to convert their directories after an old cluster's raise.
+    /// The deadline for servers to convert their data directories after an old cluster's feature level was raised.
     converted_by: Millis,
     last_tick: Millis,
     term: u64,
@@ -104,7 +104,7 @@ pub(crate) struct Detector {
     /// until its first heartbeat.
     joined_after: Option<ServerId>,
     latencies: Latencies,
-    /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
+    /// Every meta node computes this forecast and `space_map`, so both are already valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
     /// Every meta node also tracks the readers.
@@ -204,7 +204,7 @@ impl Detector {
         self.instability.servers(self.last_tick)
     }
 
-    /// A subject and a message for each of them.
+    /// A subject and a message for each unstable server.
     pub(crate) fn unstable_findings(&self) -> Vec<(String, String)> {
         self.instability.findings(self.last_tick)
     }
@@ -276,7 +276,8 @@ impl Detector {
         self.judge_from(self.grace_from.max(converted_by), server, now)
     }
 
-    /// Like [`Self::judge`], but allows no time for a conversion. Shows whether the server's last run has ended.
+    /// Like [`Self::judge`], but without the grace period for converting a directory. Shows whether the server's last run
+    /// has ended.
     pub(crate) fn judge_last_run(&self, server: ServerId, now: Millis) -> Liveness {
         self.judge_from(self.grace_from, server, now)
     }
@@ -299,7 +300,8 @@ impl Detector {
         }
     }
 
-    /// When the server was last heard in this term, and for how long this process has listened in vain.
+    /// The time of the server's last heartbeat in this term, and the length of its silence, counted from `grace_from` at
+    /// the earliest.
     pub(crate) fn last_heard(&self, server: ServerId, now: Millis) -> (Option<Millis>, Millis) {
         let heard = self.seen.get(&server).map(|seen| seen.at);
         (heard, now.saturating_sub(heard.unwrap_or(0).max(self.grace_from)))

@@ -20,11 +20,11 @@ use crate::state::{
     snapshot::{Op, SnapshotKey},
 };
 
-/// Silence after which a refusal mentions it. Clients send a heartbeat every 2 s.
+/// After this much silence, a refusal mentions that the holder is silent. Clients send a heartbeat every 2 s.
 pub(crate) const LATE_AFTER: Millis = 6_000;
 /// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
 pub(crate) const EXPIRE_AFTER: Millis = 12_000;
-/// Silence after which any other holder is reported.
+/// Silence after which the holder of a non-expiring attachment is reported as dead.
 const DEAD_AFTER: Millis = 30_000;
 /// A longer gap between two reviews means that the leader was stalled or cut off.
 const STALL: Millis = 3_000;
@@ -58,7 +58,7 @@ pub(crate) struct Holders {
 }
 
 impl Holders {
-    /// Forgets earlier terms, since which other leaders have received the heartbeats.
+    /// Resets the state in a new term, because other leaders may have received the heartbeats meanwhile.
     fn lead(&mut self, term: u64, now: Millis) {
         if term > self.term {
             *self = Self { term, reviewed: now, listening_since: now, ..Self::default() };
@@ -115,7 +115,8 @@ impl Holders {
         rows.filter_map(report).collect()
     }
 
-    /// The message for a caller that `row` obstructs, if its holder is a command or is silent.
+    /// Advice for a caller whom the attachment `row` blocks. `None` unless the attachment is an expiring one or its
+    /// holder is silent.
     pub(crate) fn advice(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<String> {
         let age = self.age(term, row, now)?;
         if row.liveness == Liveness::Expiring {

@@ -28,7 +28,7 @@ const REPORTED_FOR: Millis = 10 * 60_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectoryVerdict {
     Current,
-    /// The registered run has been neither heard nor silent for long enough.
+    /// The registered run has not yet sent enough heartbeats to count as alive, nor been silent long enough to count as ended.
     Undecided,
     Stale,
     Duplicate,

@@ -94,7 +94,7 @@ pub(crate) struct Observations<'a> {
     pub(crate) standbys: BTreeMap<VolumeId, Topology>,
 }
 
-/// A volume that is absent has several readers, or has had none since this node started.
+/// The reader of each volume. A volume has no entry if it has several readers, or has had none since this node started.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     volumes: BTreeMap<VolumeId, Reader>,

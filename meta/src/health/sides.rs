@@ -17,7 +17,7 @@ use crate::state::{
 
 /// How long a decision waits for an answer: a period of the heartbeats, a probe that times out, and a margin.
 const ANSWER_TIMEOUT: Millis = 4_000;
-/// How long an answer is used, or a question that got none is not repeated.
+/// How long an answer stays valid, and how long the leader waits before repeating an unanswered question.
 const ANSWER_TTL: Millis = 30_000;
 /// How long a volume counts as having a client of an earlier release, after that client's last heartbeat.
 const OLDER_CLIENT_TTL: Millis = 6_000;
@@ -58,7 +58,7 @@ impl Poll {
                 !voters.is_empty() && voters.iter().all(|id| earlier.binary_search(id).is_err());
             return now < closed_at + ANSWER_TTL && !has_moved;
         }
-        // A failed probe takes longer than a successful one, so the first answers always report success.
+        // Wait for all votes, because a failed probe takes longer than a successful one, so early answers report success.
         if self.votes.len() == voters.len() || now >= self.asked_at + ANSWER_TIMEOUT {
             self.closed = Some((now, voters));
         }
@@ -80,8 +80,8 @@ fn is_writer(row: &AttachmentRow) -> bool {
     row.mode != AttachMode::ReadOnly && row.snapshot == 0 && !row.is_incoming()
 }
 
-/// The volumes whose side the session decides: its own and its ancestors, except those that only it reads while
-/// another session writes.
+/// The volumes whose side of a partition this session decides: its own volume and that volume's ancestors. Excludes a
+/// volume that this session only reads while another session writes to it.
 fn decided_by<'a>(
     state: &'a ClusterState,
     row: &'a AttachmentRow,
@@ -179,7 +179,7 @@ impl Sides {
         self.older_clients.retain(|_, at| now < *at + OLDER_CLIENT_TTL);
         self.deciders.clear();
         if !has_faults {
-            // No answer is needed now, but the fault of a lossy path comes and goes.
+            // No answer is needed now. Keep the open polls anyway, because the fault of a lossy path comes and goes.
             self.polls
                 .retain(|_, poll| poll.closed.is_none() && now < poll.asked_at + ANSWER_TIMEOUT);
             return;

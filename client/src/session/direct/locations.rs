@@ -18,11 +18,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::session::absent::{BootTime, HOLDER_PERCENT};
 
 pub(super) const LEASE_US: u64 = LEASE.as_micros() as u64 * HOLDER_PERCENT / 100;
-/// A chunk is located at its second miss, so that a backup or another single pass over whole chunks locates nothing.
+/// The session asks for a chunk's location only at its second miss, so that a single pass over whole chunks, such as a
+/// backup, asks for none.
 const FIRST_MISSES: u8 = 2;
 /// Further misses after which a chunk is located again, because its written blocks may have been destaged.
 const REPEAT_MISSES: u8 = 32;
-/// The number of reads that are reported before the next renewal is due. The shard counts them all in one turn.
+/// This many unreported reads trigger a request before the next renewal is due. The shard counts them all in one turn.
 const REPORT_READS: usize = 512;
 const SUM_BYTES: usize = size_of::<u64>();
 
@@ -65,7 +66,7 @@ pub(super) struct Locations {
     source: Option<rpc::LeaseSource>,
     leases: BTreeMap<u32, Lease>,
     chunks: BTreeMap<u32, Location>,
-    /// By chunk.
+    /// The miss counter of each chunk.
     misses: Vec<u8>,
     wanted: BTreeSet<u32>,
     /// The chunks of the open request, each with the blocks that have had no change in flight since it was sent.
@@ -135,7 +136,7 @@ impl Locations {
         self.unreported.push(rpc::DirectRead { offset, bytes: plan.stored.len() as u32, micros });
     }
 
-    /// Must precede every change to the extent.
+    /// Forgets the locations of the extent's blocks. Must be called before every change to the extent.
     pub(super) fn forget(&mut self, extent: Extent) {
         let known = self.chunks.range_mut(extent.chunks()).map(|(n, chunk)| (n, &mut chunk.blocks));
         for (&number, blocks) in known.chain(self.asking.range_mut(extent.chunks())) {

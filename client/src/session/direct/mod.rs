@@ -49,7 +49,8 @@ use super::{
 /// The chunks whose locations a process remembers, at about 2.2 KiB each (INV-BOUND).
 static MEMORY: Semaphore = Semaphore::const_new(16_384);
 
-/// A segment's lease is renewed in each period in which the segment has this many reads. Fewer would not repay the request.
+/// A segment's lease is renewed in each period in which the segment has this many reads. Fewer reads would not justify
+/// the cost of the renewal.
 const BUSY_READS: u32 = 8;
 /// Two periods are shorter than a lease, so the lease of a busy segment does not lapse.
 const PERIOD_US: u64 = 100_000;
@@ -57,7 +58,7 @@ const PERIOD_US: u64 = 100_000;
 const DEADLINE: Duration = Duration::from_millis(200);
 /// The time without direct reads of a segment after a failure, or after the primary has granted nothing.
 const PAUSE_US: u64 = 2_000_000;
-/// The reads that may bypass the fair queue of a shared device at a time, and the size of each.
+/// Limits on the number and size of the concurrent direct reads that bypass the fair queue of a shared device.
 const SHARED_READS_MAX: usize = 4;
 const SHARED_BYTES_MAX: u64 = 64 << 10;
 
@@ -67,7 +68,7 @@ struct Segment {
     /// The open slot files, by device.
     files: RefCell<BTreeMap<u32, Rc<dyn SlotFile>>>,
     paused_until: Cell<BootTime>,
-    /// Asks the segment's task for a request.
+    /// Wakes the segment's renewal task, so that it sends a request to the primary.
     due: Notify,
 }
 
@@ -166,7 +167,7 @@ impl Direct {
         }
     }
 
-    /// Must precede every request. The result must live until the request has ended.
+    /// Registers a request that changes data. Call it before every request, and keep the result until the request has ended.
     pub(super) fn begin_change(&self, segment: u32, ask: &Ask<Payload>) -> Option<Change<'_>> {
         // A copy-up changes only inherited blocks, which have no location, and keeps their contents.
         let (Ask::Write { extent, .. } | Ask::Zero { extent, .. } | Ask::Compare { extent, .. }) =

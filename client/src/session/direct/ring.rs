@@ -27,7 +27,7 @@ struct Flight {
     done: oneshot::Sender<io::Result<AlignedBuf>>,
     len: usize,
     _file: Rc<File>,
-    /// Dropping the ring would block until this read returns. If the runtime stops first, the ring leaks instead.
+    /// Keeps the ring alive, because dropping it would block until this read returns. If the runtime stops first, the ring leaks.
     _ring: Rc<Ring>,
 }
 

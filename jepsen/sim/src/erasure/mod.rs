@@ -26,7 +26,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// Segments have four chunks, so these give two stripes, a padded stripe and a full stripe.
+/// Segments have four chunks, so these schemes give two stripes, one padded stripe and one full stripe, respectively.
 const SCHEMES: [Scheme; 3] =
     [Scheme { data: 2, parity: 2 }, Scheme { data: 3, parity: 2 }, Scheme { data: 4, parity: 2 }];
 /// Mean intervals between the operator's orders, changes of the written windows, and attacks on fragments.
@@ -95,7 +95,7 @@ impl World {
                 self.random.until_next(BETWEEN_ORDERS)
             }
             Step::Shift => {
-                // Three windows in four rest.
+                // On average, three of four windows become idle.
                 self.erasure.idle = self.random.bits() | self.random.bits();
                 self.schedule_rush();
                 self.random.until_next(BETWEEN_SHIFTS)
@@ -118,9 +118,9 @@ impl World {
     fn schedule_rush(&mut self) {
         let windows = self.settings.layout.registers() / self.settings.layout.window();
         let (idle, operations) = match self.random.within(0..100) {
-            // Writes meet each other in one window.
+            // Concurrent writes race with each other in one window.
             0..12 => (!(1 << self.random.within(0..windows)), RUSH_OPERATIONS),
-            // Reads meet the `Code` entries, which a write would prevent.
+            // Only reads race with the `Code` entries, because a write would prevent those entries.
             12..30 => (u64::MAX, RUSH_OPERATIONS),
             // Race a single write against the cut or a `Code` entry. A second write could mask a lost first one.
             30..60 => (0, 1),
@@ -185,7 +185,7 @@ impl World {
             operation.register = start + operation.register % window;
         }
         if operation.op == Op::Write && self.random.chance(200) {
-            // In most windows, each half is all that its chunk holds.
+            // In most windows, each half contains all registers of one chunk.
             operation.register = operation.register / half * half;
             operation.span = half;
         }

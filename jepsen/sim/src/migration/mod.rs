@@ -45,7 +45,7 @@ pub(crate) struct Migrations {
     status: Option<MigrationStatus>,
     /// The leader term in which the latest migration started.
     started_in: u64,
-    /// Each state takes [`FAULTS`] in turn from this index, so that consecutive seeds cover them all.
+    /// In each migration state, faults cycle through [`FAULTS`] from this index, so that consecutive seeds cover them all.
     first_fault: usize,
     faults_by_state: BTreeMap<&'static str, usize>,
 }

@@ -184,7 +184,7 @@ impl Cluster {
                 let hears = server.process.heard_peers(self.clock.now());
                 let latencies = server.process.take_latencies(self.clock.now());
                 self.meta.heartbeat(id, (RUN, false), hears, latencies, ms);
-                // Without this report, meta takes a saturated server for a slow one.
+                // Without this report, meta would mistake a saturated server for a slow one.
                 self.meta.report_backpressure(id, server.process.latencies.take_backpressure(), ms);
                 self.meta.report_activations(id, server.shard.activations(), ms);
             }
@@ -235,8 +235,8 @@ impl Cluster {
 
     /// Carries one packet of a connection between servers, if both ends have bandwidth left. Returns whether it did.
     ///
-    /// Small frames share a packet, as in TCP. With a turn each, a run of probes would get a fraction of the connection's
-    /// share, and the link would count as broken.
+    /// Small frames share a packet, as in TCP. If each frame took a whole turn, a series of probes would get only a
+    /// fraction of the connection's bandwidth, and the link would count as broken.
     pub(super) fn carry(&mut self, index: usize) -> bool {
         let mut room = PACKET_BYTES;
         while let sent @ 1.. = self.transmit(index, room) {

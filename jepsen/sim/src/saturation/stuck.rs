@@ -1,4 +1,4 @@
-//! Volumes that stay stuck with deep queues, beside a sound volume with the same primary.
+//! Volumes that stay stuck with deep queues, beside a healthy volume whose primary is on the same server.
 //!
 //! A server loses its power while the meta nodes are down, so the sets that include it can neither commit nor shrink. Every
 //! volume has a snapshot, so its writes also draw on the shard's budgets for copies.
@@ -26,7 +26,7 @@ use crate::{
 const PRIMARY: ServerId = ServerId(1);
 const VOLUMES: usize = 12;
 const STUCK_FOR: Micros = 20 * SECOND;
-/// The longest wait of the sound volume.
+/// The longest time that a request of the healthy volume may wait.
 const WAIT_MAX: Micros = 2 * SECOND;
 const TIMEOUT: Micros = 30 * SECOND;
 
@@ -136,7 +136,7 @@ impl Scene {
 ///
 /// [`Failure`] if the sound volume stalls.
 pub fn block_volumes(seed: u64) -> Result<String, Failure> {
-    // Equal servers get different combinations of replicas.
+    // With servers of equal size, the volumes get different replica sets.
     let cluster = Cluster::new(&[20 * FAST_ETHERNET; 4], || (1, 1 << 30));
     let mut scene = Scene::around(cluster, Random::new(seed));
     scene

@@ -13,9 +13,9 @@ use crate::planner::{CandidateVerdict, Destination};
 const FINALISTS: usize = 12;
 /// The number of rejected servers that an explanation lists.
 pub(super) const ALTERNATIVES_MAX: usize = 16;
-/// A copy must keep this share of its relief after the cost to the destination.
+/// A copy's net gain (relief minus the cost to the destination) must exceed this share of its relief.
 const NET_SHARE_MIN: f32 = 0.5;
-/// A volume's stripe may narrow only towards servers that are this many times faster.
+/// A move for relief may reduce the number of servers that hold a volume only if the destination is this many times faster.
 const FASTER: f32 = 2.0;
 /// The share of its rank that a server loses if it holds every segment of the volume.
 const CROWDING_PENALTY: f32 = 0.1;
@@ -25,7 +25,7 @@ const CROWDING_PENALTY: f32 = 0.1;
 pub(super) enum Purpose {
     /// To relieve its server.
     Relief,
-    /// The same, to a server that has room only once other replicas have left.
+    /// To relieve its server, by moving to a server that has room only once other replicas have left.
     ReliefIfVacated,
     /// To make room. This move need not gain anything.
     Eviction,
@@ -193,7 +193,7 @@ pub(super) fn chosen(offers: &[Offer]) -> Option<Offer> {
     offers.first().copied().filter(|offer| offer.obstacle.is_none())
 }
 
-/// Whether a server that is free of other obstacles is busy with other migrations.
+/// Whether some server was rejected because it is busy with other migrations.
 pub(super) fn is_queued(offers: &[Offer]) -> bool {
     offers.iter().any(|offer| offer.obstacle == Some(CandidateVerdict::Migrating))
 }

@@ -12,7 +12,7 @@ use crate::planner::{Destination, Hold, Reason};
 
 /// The number of migrations that one server takes part in at a time.
 const MIGRATIONS_MAX: u32 = 2;
-/// The round-trip time at which a server counts as half-way distant.
+/// The round-trip time at which a server's distance is 0.5, on a scale from 0 to 1.
 const DISTANCE_MICROS: f32 = 1_000.0;
 
 /// A segment, by the index of its volume and its position in that volume.
@@ -42,12 +42,12 @@ pub(super) struct Change {
     pub(super) key: Key,
     pub(super) from: Members,
     pub(super) to: Members,
-    /// The overload that the change is for.
+    /// The overload that the change is meant to relieve.
     pub(super) overload: Overload,
     pub(super) reason: Reason,
     /// The volume that needs the room, for a change that makes room.
     pub(super) room_for: Option<usize>,
-    /// The change is planned for a later round. Until then it keeps other changes out of its way.
+    /// The change is planned for a later round. It stays in the draft, so that other changes do not conflict with it.
     pub(super) deferred: bool,
     /// The assessment of the possible destinations.
     pub(super) destinations: Vec<Destination>,
@@ -92,11 +92,11 @@ pub(super) struct Draft<'a> {
     pub(super) journal: Vec<Change>,
     /// The positions in the journal of each segment's changes.
     changes: BTreeMap<Key, Vec<usize>>,
-    /// Negative while a server waits for room to be made.
+    /// Each server's free space. Negative while a server waits for other replicas to leave.
     pub(super) free_bytes: Vec<i128>,
     /// The number of replicas that are replaced, by server involved and volume.
     claims: Vec<BTreeMap<usize, usize>>,
-    /// The same by volume.
+    /// The number of replicas that are replaced, by volume.
     copies: BTreeMap<usize, usize>,
     /// The number of replicas of a volume on each server, for the volumes that have been counted.
     stripes: BTreeMap<usize, BTreeMap<usize, usize>>,
@@ -218,8 +218,9 @@ impl<'a> Draft<'a> {
         changes.fold((0.0, 0.0), |(relief, harm), c| (relief - c.min(0.0), harm + c.max(0.0)))
     }
 
-    /// Whether moving the segment's load from `source` to `to` would soon overload its receiver. A lasting move that
-    /// does so would undo a timed one. A timed move may do so if the receiver ends up better off than `source` was.
+    /// Whether moving the segment's load from `source` to `to` would soon overload a receiving server. For a lasting
+    /// goal, that could undo an earlier timed move. For a timed goal, it is allowed if the receiver ends up less
+    /// overloaded than `source`.
     pub(super) fn backfires(&self, key: Key, to: &Members, source: usize, goal: &Goal) -> bool {
         let table = &self.table;
         let from = self.members(key);

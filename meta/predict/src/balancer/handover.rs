@@ -11,22 +11,23 @@ use super::{
 };
 use crate::planner::{CandidateVerdict, Destination, Hold};
 
-/// Handovers stop at this share of the limit. The margin absorbs the demand that a saturated server hides.
+/// Handovers stop once the server's load falls to this share of its limit. The margin allows for demand that a saturated
+/// server cannot serve, and so does not report.
 const RELIEVED: f32 = 0.6;
-/// A handover must keep this share of its relief after the cost to the new primary.
+/// A handover's net gain (relief minus the cost to the new primary) must exceed this share of its relief.
 const NET_SHARE_MIN: f32 = 0.15;
-/// Segments that gain less than this share of the best one stay.
+/// A segment is not handed over if its gain is below this share of the best handover's gain.
 const TAIL_SHARE: f32 = 0.1;
-/// A server's handovers must together lower its peak by this share of its limit. Less is lost in the noise of the
-/// forecast, and chasing that would never end.
+/// A server's handovers must together lower its peak by this share of its limit. A smaller relief is within the noise of
+/// the forecast, and would cause endless handovers.
 const RELIEF_MIN: f32 = 0.1;
-/// Or they must gain this many steps at saturation.
+/// Handovers that miss `RELIEF_MIN` are still made if their total gain equals this many steps at saturation.
 const GAIN_ENOUGH: f32 = 1.0;
 /// The number of a server's busiest primaries that are considered.
 const CANDIDATES_MAX: usize = 1_024;
 /// The share of its rank that the most distant server loses.
 pub(super) const DISTANCE_PENALTY: f32 = 0.2;
-/// The same for the busiest server, which decides among those on which the load costs nothing.
+/// The share of its rank that the busiest server loses. Breaks ties between servers that can take the load at no cost.
 pub(super) const LOAD_PENALTY: f32 = 0.1;
 
 /// The best handover of one segment.
@@ -36,7 +37,7 @@ struct Offer {
     rank: f32,
 }
 
-/// Hands primaries of the overloaded server over, the one that gains most first.
+/// Hands over primaries of the overloaded server, in descending order of gain.
 pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
     let server = overload.server;
     let first = draft.journal.len();
@@ -54,7 +55,7 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
         && goal.exceeds(&draft.table, server, RELIEVED)
     {
         let Some(offer) = offer(draft, key, overload, goal) else { continue };
-        // Earlier handovers have lowered this gain. It waits for its turn unless it is still close to the best.
+        // Earlier handovers may have lowered this segment's gain. Requeue the segment unless it is still close to the best.
         if queue.peek().is_some_and(|&(next, _)| offer.rank < 0.9 * f32::from_bits(next)) {
             queue.push((offer.rank.to_bits(), key));
             continue;
@@ -68,7 +69,7 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
         draft.apply(key, offer.to, overload).destinations = destinations;
     }
     let relief = (peak - goal.peak(&draft.table, server)) / draft.table.limit(server);
-    // A measured overload is no forecast error, so any relief that ends it is enough.
+    // A measured overload cannot be a forecast error, so any relief that ends it is enough.
     let ends_measured_overload = draft.timeline().period().is_none()
         && peak > draft.table.limit(server)
         && !goal.exceeds(&draft.table, server, 1.0);

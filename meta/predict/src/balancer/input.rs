@@ -151,7 +151,8 @@ pub struct Volume {
     pub affinity: Affinity,
     /// The SLO, if one applies.
     pub objective: Option<Objective>,
-    /// The round-trip time in microseconds from the volume's reader to each server. Empty unless it has exactly one.
+    /// The round-trip time in microseconds from the volume's reader to each server. Empty unless the volume has exactly
+    /// one reader.
     pub distances: Arc<[u32]>,
     /// Which moves are allowed.
     pub freedom: Freedom,

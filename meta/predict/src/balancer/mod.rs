@@ -53,7 +53,7 @@ use crate::planner::Hold;
 
 /// A handover can overload its receiver, or open the way for an earlier server, so the servers are visited again.
 const HANDOVER_SWEEPS: usize = 3;
-/// Bounds a round: the number of times that its searches may assess a server as a destination.
+/// Limits the work of a round: the number of times that its searches may assess a server as a destination.
 const ASSESSMENTS_MAX: usize = 1_000_000;
 
 /// What a move must improve.
@@ -87,12 +87,12 @@ impl Goal {
         }
     }
 
-    /// Whether `server` exceeds `share` of its limit in that time.
+    /// Whether `server` exceeds `share` of its limit in the time that the goal covers.
     fn exceeds(&self, table: &Table<'_>, server: usize, share: f32) -> bool {
         self.peak(table, server) > share * table.limit(server) || table.strained(server).is_some()
     }
 
-    /// Whether it also does so in the window of `overload`.
+    /// Like `exceeds`, but the server must also exceed that share within the window of `overload`.
     fn exceeds_during(&self, table: &Table<'_>, overload: &Overload, share: f32) -> bool {
         let server = overload.server;
         let row = table.row(overload.server);
@@ -160,8 +160,8 @@ pub fn plan(cluster: &Cluster, timeline: &Timeline, policy: &RoundLimits) -> Bal
     }
 }
 
-/// Calls `relieve` for each server that `find` gives an overload when its turn comes. Earlier overloads come first,
-/// and among those of about the same time, the one that matters most to the server's volumes.
+/// Calls `relieve` for each server for which `find` still returns an overload at that point. Earlier overloads come
+/// first. Overloads at about the same time are ordered by their cost and by the priority of the server's busiest volume.
 fn visit<'a>(
     draft: &mut Draft<'a>,
     find: fn(&Table<'a>, usize) -> Option<Overload>,

@@ -229,7 +229,7 @@ impl<'a> Round<'a> {
         busy
     }
 
-    /// Why the segment should not be led by the first of `to`, if there is a reason.
+    /// Returns the reason, if any, why the server `to[0]` should not become the segment's primary.
     fn objection(&self, reader: &Reader, key: Key, to: &Members) -> Option<CandidateVerdict> {
         let segment = self.draft.segment(key);
         let servers = &self.draft.cluster().servers;
@@ -345,7 +345,7 @@ impl<'a> Round<'a> {
         let members = self.draft.members(key);
         let present = reader.nearest(&members);
         let nearest = reader.nearest(usable);
-        // The waiting that the copy saves, discounted by the score, must exceed the time that it takes.
+        // The read latency that the copy saves, weighted by the affinity score, must exceed the duration of the copy.
         let cost = draft.segment(key).bytes as f64 / draft.policy.bytes_per_second;
         let weight = f64::from(reads * draft.volume(key).affinity.score() / 100.0) * self.horizon();
         let pays = |&server: &u32| {
@@ -451,7 +451,7 @@ impl<'a> Round<'a> {
         let mut share = 0.0;
         for planned in &proposal.moves {
             let segment = &segments[planned.segment];
-            // A handover could reach any member, so a copy gains only what it adds to that.
+            // A handover could already use the nearest member, so a copy's gain is measured against that member.
             let serving = if proposal.bytes > 0 { segment.members.len() } else { 1 };
             for (sum, members) in sums.iter_mut().zip([segment.members, planned.target]) {
                 *sum +=
@@ -461,7 +461,7 @@ impl<'a> Round<'a> {
         }
         let saved = (sums[0] - sums[1]) * f64::from(self.reads(proposal.volume)) * self.horizon();
         let explanation = &mut proposal.explanation;
-        // The standby may never be needed.
+        // Promise no gain for a standby, which may never be needed.
         explanation.promised_gain_seconds =
             if reader.arrival == Arrival::Standby { 0.0 } else { saved };
         explanation.destinations_omitted = 0;

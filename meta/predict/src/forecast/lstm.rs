@@ -56,7 +56,7 @@ fn matrix(rows: usize, values: Vec<f32>) -> Matrix {
     Matrix::from_shape_vec((rows, values.len() / rows), values).expect("rows have equal lengths")
 }
 
-/// The derivative of the rounded pinball loss by a forecast that is `error` below its target.
+/// The derivative of the rounded pinball loss with respect to a forecast that is `error` below its target.
 fn pinball_slope(level: f32, error: f32) -> f32 {
     1.0 - 2.0 * level - error / error.hypot(ROUNDING)
 }

@@ -82,11 +82,11 @@ impl Weights {
         Step { outputs: features.dot(&self.head), before, gates, features, after }
     }
 
-    /// Returns the gradient of a loss by the weights, given consecutive steps, each with the
-    /// gradient of the loss by its outputs.
+    /// Returns the gradient of a loss with respect to the weights, given consecutive steps, each with the gradient of the
+    /// loss with respect to its outputs.
     pub(super) fn gradient(&self, steps: &[(Step, Matrix)]) -> Self {
         let mut gradient = self.zeroed();
-        // The gradient by the state that the current step passes to the next one.
+        // The gradient with respect to the state that the current step passes to the next one.
         let mut carried =
             RecurrentState::zero(steps.first().map_or(0, |(step, _)| step.outputs.nrows()));
         for (step, by_outputs) in steps.iter().rev() {
@@ -168,7 +168,7 @@ mod tests {
             recurrent: matrix(4 * CELLS, CELLS),
             head: matrix(CELLS + width, outputs),
         };
-        // The loss is a weighted sum of the outputs, so those factors are its gradient by them.
+        // The loss is a weighted sum of the outputs, so its gradient with respect to the outputs equals the factors of that sum.
         let sequence: Vec<_> =
             (0..5).map(|_| (matrix(rows, width), matrix(rows, outputs))).collect();
         let run = |weights: &Weights| {

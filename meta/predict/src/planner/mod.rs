@@ -13,7 +13,7 @@ pub use explain::{CandidateVerdict, Destination, Explanation, Hold, Reason};
 pub const UTILISATION_MAX: f64 = 0.8;
 const DOUBLINGS_MAX: u32 = 5;
 
-/// Returns the cooldown of a volume whose last `strikes` moves did not pay.
+/// Returns the cooldown of a volume whose last `strikes` moves did not achieve enough of their expected gain.
 pub fn cooldown_seconds(base_seconds: u64, strikes: u32) -> u64 {
     Backoff::with_doublings(base_seconds, DOUBLINGS_MAX).nth(strikes)
 }

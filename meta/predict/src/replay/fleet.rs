@@ -24,7 +24,7 @@ const REACTION_SECONDS: f64 = 20.0;
 const ROUND_TRIPS: [u32; 2] = [50, 1_000];
 pub(super) const DAY_SECONDS: f64 = 86_400.0;
 
-/// What a cluster went through.
+/// The load and activity that a simulated cluster has recorded.
 #[derive(Clone, Default)]
 pub(super) struct Record {
     /// Each server's request rate, and the seconds for which it lasted.
@@ -90,7 +90,7 @@ pub(super) struct Fleet {
     spent: Vec<(f64, u64)>,
     /// Whether the planning loop brings volumes near to their programs.
     follows: bool,
-    /// By volume, segment and server: until when the relieved server does not get the segment back.
+    /// By volume, segment and server: the time until which a segment may not return to the server that it was moved off.
     relieved: BTreeMap<(usize, u32, u32), f64>,
     pub(super) record: Record,
 }

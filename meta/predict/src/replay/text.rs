@@ -12,7 +12,7 @@ use super::input::{ReadError, invalid};
 pub const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Limits the memory of one row, which an unclosed quote would extend to the end of the file.
 const ROW_BYTES_MAX: usize = 1 << 20;
-/// Larger input gets one buffer of the maximum size.
+/// Input of at least this size gets a single buffer as large as the size limit.
 const SMALL_BYTES: u64 = 16 << 20;
 const ROWS_MAX: u64 = 20_000_000;
 const ROW_TOO_LONG: &str =
@@ -143,7 +143,7 @@ impl Row {
     }
 }
 
-/// The parser keeps the quotes of a cell that has a space before them.
+/// Trims a cell and removes its quotes, which the parser keeps if a space precedes them.
 fn trimmed(cell: &str) -> &str {
     let cell = cell.trim();
     cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell)
@@ -170,7 +170,7 @@ impl<'a> Rows<'a> {
     /// Returns the next row, or `None` at the end.
     pub fn advance(&mut self) -> Result<Option<&Row>, ReadError> {
         loop {
-            // The parser's position is that of the blank lines before the row.
+            // The parser's position is before any blank lines that precede the row, so count those lines too.
             let position = self.reader.position();
             let rest = self.text.as_bytes().iter().skip(position.byte() as usize);
             let blank = rest.take(ROW_BYTES_MAX).take_while(|&&byte| byte == b'\n').count();

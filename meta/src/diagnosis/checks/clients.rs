@@ -16,7 +16,7 @@ use crate::{
 /// The age of a request at which health reports it.
 const STUCK_AFTER: Millis = 10_000;
 
-/// A request's wait includes the time since its last report, because the client has not reported its completion.
+/// Finds the stuck requests. A request's wait includes the time since its last report, because it is not known to have ended.
 pub(crate) fn stuck(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Problem> {
     let mut found = Vec::new();
     for (report, name, holder) in detector.clients.with_holders(state) {

@@ -20,8 +20,8 @@ pub(crate) fn policy_unmet(
     blocked.collect()
 }
 
-/// The volumes whose replicas survive fewer losses than their scheme. Coded data is
-/// read through the replica set, so the extra parity protects nothing.
+/// The volumes whose replica sets survive fewer server losses than their erasure scheme does. Coded data is read through
+/// the replica set, so the extra parity adds no protection.
 pub(crate) fn underprotected(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.erasure.policies.iter().filter_map(|(id, policy)| {
         let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;

@@ -30,7 +30,7 @@ pub(crate) fn diverged(_: &ClusterState, observed: &Observations) -> Vec<Problem
     let differing: Vec<_> = hashes.differing().map(|(id, _)| id).collect();
     let (nodes, conclusion) = match hashes.majority() {
         Some(0) => (differing, "most meta nodes agree with the leader".to_owned()),
-        // Any further follower may only have reported another index, so the next leader judges it.
+        // Name only the leader's side. Other followers may just have reported another log index, so the next leader judges them.
         Some(difference) => {
             let majority: Vec<_> =
                 hashes.with_difference(difference).map(|id| id.to_string()).collect();

@@ -86,7 +86,7 @@ impl RepairCheck {
         );
     }
 
-    /// Whether a blocked set has a member from which it could recover, given a server for another replica.
+    /// Whether a blocked replica set could recover from a live, current member if a server were available for another replica.
     fn awaits_recovery(&self, record: &SegmentRecord) -> bool {
         let is_down = |server| self.down.contains(&server);
         record.awaited(is_down).is_some()

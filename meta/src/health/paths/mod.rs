@@ -85,7 +85,7 @@ struct Node {
     heard_at: Millis,
     /// Probes that were ordered before this time may have failed because the server was stalled.
     responsive_from: Millis,
-    /// The same for a saturated link.
+    /// Probes that were ordered before this time may have failed because the server's link was saturated.
     uncongested_from: Millis,
     is_stalled: bool,
     /// The server's first survey has not ended.
@@ -103,7 +103,7 @@ struct Node {
 struct Wait {
     since: Millis,
     reported_at: Millis,
-    /// Slow probes have caused surveys.
+    /// Whether slow probes during this wait have already triggered surveys.
     is_surveyed: bool,
 }
 
@@ -112,9 +112,9 @@ struct Wait {
 pub(crate) struct Paths {
     /// The live servers that this leader has heard.
     nodes: BTreeMap<ServerId, Node>,
-    /// Whether any of them has ever taken orders.
+    /// Whether any server has ever accepted probe orders from this leader.
     has_probers: bool,
-    /// By the server that dials and the server that it dials.
+    /// Keyed by the probing server and its target.
     probes: BTreeMap<(ServerId, ServerId), Path>,
     waits: BTreeMap<Pair, Wait>,
     /// The paths that had failures when one of their ends fell silent, each with its expiry.
@@ -169,7 +169,7 @@ impl Paths {
         let Some(node) = self.nodes.get_mut(&server) else { return Vec::new() };
         self.has_probers = true;
         if !node.takes_orders {
-            // A survey that began with the registration has left out the server's own probes.
+            // Restart the survey: one that began at registration did not include probes from this server.
             node.takes_orders = true;
             node.survey = None;
             node.is_new = true;
@@ -305,7 +305,7 @@ impl Paths {
         self.suspended.retain(|_, (_, expiry)| now < *expiry);
         self.probes.retain(|_, path| !path.is_obsolete(now));
 
-        // Surveys start before the picture is drawn, so that it never shows a first failure as examined.
+        // Start surveys before updating the picture, so that the picture never shows a new failure as already examined.
         let mut suspicious = self.confirm_failures();
         suspicious.extend(self.slow_waits(now));
         for (a, b) in suspicious {
@@ -321,9 +321,9 @@ impl Paths {
         self.rotate(state, now);
     }
 
-    /// Counts the failures whose targets have been heard since. Returns the paths that worked until now.
+    /// Counts the failed probes whose target has sent a heartbeat since the failure. Returns the paths that have just broken.
     ///
-    /// A server that has been killed refuses probes before its heartbeats are missed, and is then forgotten.
+    /// The heartbeat is required because a killed server refuses probes before its heartbeats are missed.
     fn confirm_failures(&mut self) -> Vec<Pair> {
         let mut broken = Vec::new();
         for (&(from, to), path) in &mut self.probes {
@@ -332,7 +332,7 @@ impl Paths {
             let Some(result) = path.unconfirmed.take_if(|u| target_heard_at > u.reported_at) else {
                 continue;
             };
-            // A primary does not wait for a member whose saturated link makes progress.
+            // Saturation excuses a failure unless a primary is waiting: a primary does not wait for a link that makes progress.
             let is_waiting = self.waits.contains_key(&pair(from, to));
             let is_excused = ends.iter().any(|node| {
                 result.ordered_at < node.responsive_from
@@ -426,7 +426,7 @@ impl Paths {
         }
     }
 
-    /// Keeps the blame current, so that a repaired server loses it.
+    /// Repeats surveys, so that a repaired server is no longer blamed.
     fn repeat_surveys(&mut self, state: &ClusterState, now: Millis) {
         for server in self.picture.affected() {
             for partner in self.partners(state, server, PARTNERS) {
@@ -476,7 +476,7 @@ impl Paths {
         }
     }
 
-    /// The servers that fail with at least two other hosts, and work with none.
+    /// The servers that have failed paths to at least two other hosts, and no working path to another host.
     fn blame(
         &self,
         state: &ClusterState,

@@ -66,8 +66,8 @@ impl Segments {
             if !Arc::ptr_eq(&known.record, &record) {
                 let before = holders(&known.record);
                 let after = holders(&record);
-                // The reported size includes coded chunks, which replicas do not store. An unknown size is taken so
-                // that neither server appears to grow.
+                // The reported size includes coded chunks, which replicas do not store. If the size is unknown, an
+                // arrival counts as a full segment and a departure as empty, so that neither server appears to grow.
                 let size = stored_bytes(segment).filter(|_| record.coding.is_empty());
                 for (servers, others, sign, unknown) in
                     [(&after, &before, 1.0, segment_bytes), (&before, &after, -1.0, 0)]
@@ -88,8 +88,8 @@ impl Segments {
         movements
     }
 
-    /// Ends an hour, and returns the bytes per hour of each growing segment. They are scaled down to the `total`
-    /// growth of all servers, which unlike them ignores single large writes.
+    /// Ends an hour, and returns the bytes per hour of each growing segment. The rates are scaled down to the `total`
+    /// growth of all servers, because that total ignores single large writes and the segments' rates do not.
     pub(super) fn end_hour(
         &mut self,
         state: &ClusterState,

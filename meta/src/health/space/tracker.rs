@@ -11,10 +11,10 @@ use tidewater_proto::ids::{SegmentId, ServerId};
 use super::{SERVER_HORIZON, Scope, SpaceMap, Usage, segments::Segments, trend::Trend};
 use crate::state::{ClusterState, rows::ServerRow};
 
-/// A server gives up replicas if its peers together last this many times longer.
+/// Replicas move off a server if its peers together would take this many times longer to fill up.
 const PEERS_FACTOR: f64 = 2.0;
-/// A new server grows quickly because it receives most new segments, which ends by itself. So an emptier server
-/// gives up nothing.
+/// Replicas move off a filling server only if it is at least this full. A new server grows quickly because it receives
+/// most new segments, but that growth ends by itself.
 const FILLING_USED_MIN: f64 = 0.5;
 
 /// The used and total bytes of a server's working devices.
@@ -70,7 +70,8 @@ impl Tracker {
             let change = series.trend.push(hour, used - series.offset);
             groups(row).for_each(|group| *changes.entry(group).or_default() += change);
         }
-        // Groups sum changes and not levels, so a server that joins or leaves is not growth.
+        // A group sums its servers' changes, not their used bytes, so that a server that joins or leaves does not count
+        // as growth.
         for (group, change) in changes {
             let series = self.series.entry(group).or_default();
             series.offset -= change;
