@@ -13,7 +13,8 @@ use crate::state::{
 /// and one for the transfers.
 const INTERVALS_MAX: u64 = 3;
 
-/// The time of a standby's data. A source whose clock is ahead must not hide the lag.
+/// The time at which a standby's data was current. It is capped at `changed_ms`, so that a source whose clock is ahead
+/// cannot hide the lag.
 pub(crate) fn data_ms(row: &StandbyRow) -> u64 {
     let taken = row.held.as_ref().map(|held| held.backup.snapshot_ms).filter(|&ms| ms != 0);
     taken.map_or(row.changed_ms, |ms| ms.min(row.changed_ms))
@@ -23,7 +24,8 @@ pub(crate) fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
     if row.phase == Phase::Promoted { 0 } else { now_ms.abs_diff(data_ms(row)) }
 }
 
-/// A schedule also covers the standbys that it has not seen yet.
+/// Whether a standby is unverified or lags too far. A standby without its own interval uses the shortest interval of
+/// the schedules that cover its name.
 pub(crate) fn is_overdue(
     state: &ClusterState,
     id: VolumeId,

@@ -42,8 +42,8 @@ impl HashComparisons {
             Some((id, comparison.or_else(|| self.0.get(&id).copied())?))
         });
         let latest = Self(compared.collect());
-        // If commands keep changing the rows that differ, followers are seen to agree only in a poll that finds them
-        // at the same index. The other polls must not discard that result.
+        // If commands keep changing the rows that differ, two followers show the same difference only when a poll finds
+        // them at the same index. Keep the majority that such a poll found, even if later polls find none.
         let is_less_conclusive = self.majority().is_some()
             && latest.majority().is_none()
             && latest.differing().map(|(id, _)| id).eq(self.differing().map(|(id, _)| id));

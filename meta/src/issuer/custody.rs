@@ -34,7 +34,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// Intervals between rounds while a node lacks the key or does not answer, and otherwise.
 const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
-/// Below the time for which a client waits for the leader's answer.
+/// How long to wait for other nodes to report whether they have the key. Shorter than a client's timeout for the leader.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A new voter normally has the key well within this time.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
@@ -112,7 +112,8 @@ impl KeyFile {
     }
 }
 
-/// The addresses of the nodes that should have the key. A witness that is not yet on record declines it by itself.
+/// The addresses of the nodes that should have the key. A witness whose role is not yet recorded may be included, but
+/// it declines the key.
 pub(super) fn candidates(consensus: &Consensus) -> BTreeMap<u64, String> {
     let members = consensus.members();
     let voters: Vec<_> = members.membership().voter_ids().collect();
@@ -151,7 +152,8 @@ pub(crate) async fn holders(consensus: &Consensus) -> Vec<u64> {
     nodes_in(&survey(consensus, chain.own(), None).await, KeyState::Held)
 }
 
-/// Refuses to remove the only holder. It waits briefly, because a successor may have joined just now.
+/// Fails if node `id` is the only one that has the issuing key. Waits briefly first, because a new node may be about to
+/// receive the key.
 pub(crate) async fn check_dispensable(consensus: &Consensus, id: u64) -> Result<(), Rejected> {
     let began = Instant::now();
     while holders(consensus).await == [id] {

@@ -31,7 +31,7 @@ use crate::{
 };
 
 const RENEWAL_LOCKS: usize = 32;
-/// A renewal's record answers further requests for this long, or for a tenth of a short lifetime.
+/// Repeated requests get the same renewed certificate for this long, or for a tenth of its lifetime if that is shorter.
 const SHARED_SECONDS_MAX: i64 = 60;
 
 /// A node's part in issuing.
@@ -39,7 +39,7 @@ pub(crate) struct Issuing {
     pub(crate) key: KeyFile,
     /// Held from a decision until its signature, so that the next decision cannot overwrite the record.
     turn: Mutex<()>,
-    /// Replace `turn` for renewals, which conflict only within a line.
+    /// Renewals take one of these locks instead of `turn`, because only renewals of the same certificate line conflict.
     renewals: [Mutex<()>; RENEWAL_LOCKS],
     lists: Mutex<()>,
 }
@@ -118,7 +118,8 @@ impl IssuerChain {
         Ok(roots.iter().map(Certificate::pem).collect())
     }
 
-    /// Refuses a certificate of another CA. Its renewal would escape the revocation lists of that CA.
+    /// Refuses to manage a certificate from another CA, because that CA's revocation lists would not cover the renewed
+    /// certificate.
     pub(crate) fn check_covers(&self, chain: &[Certificate]) -> Result<(), Rejected> {
         if self.parent().answers_for(chain) && !chain[0].is_ca {
             return Ok(());

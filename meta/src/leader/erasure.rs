@@ -73,7 +73,7 @@ fn plan(
     if reviews {
         let is_coded = |segment| state.segment(segment).is_some_and(|r| !r.coding.is_empty());
         lock(coding).retain(|&segment, _| is_coded(segment));
-        // A server that is down has its own finding, so only lasting causes are reported.
+        // Treat all servers as up, because a server that is down is already reported by another finding.
         let pool = Pool::idle(state, &fleet::if_all_were_up(state, &fleet.detector()));
         let blocked = checks::erasure::policy_unmet(state, &pool, &|id| telemetry.stored_bytes(id));
         warnings.set(Finding::ErasurePolicyUnmet, blocked);

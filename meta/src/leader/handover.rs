@@ -1,6 +1,8 @@
-//! Takes and expires the snapshots between a source's last write and a destination's first.
+//! Creates and expires the snapshots taken during a lock handover, after the source's last write and before the
+//! destination's first.
 //!
-//! Sessions recognise a migration that copies a volume onto itself only by its pattern, so a miss must be reversible.
+//! Sessions recognise a migration that copies a volume onto itself only by its pattern. If they miss one, the snapshot
+//! allows its writes to be undone.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,9 +27,10 @@ use crate::{
 const WAIT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(250);
 const KEEP_MS: u64 = 24 * 3_600_000;
-/// Snapshots of handovers per volume.
+/// The most handover snapshots that a volume keeps.
 const KEPT_MAX: usize = 4;
-/// More than a server receives between a heartbeat and the deletion that it causes.
+/// A server with less usable space than this causes handover snapshots to be deleted. It exceeds the data that a server
+/// can receive between reporting its space and the deletion.
 const MARGIN_BYTES: u64 = 1 << 30;
 
 /// Snapshots the volume that `session` has just received, or records why that has failed.
@@ -54,7 +57,7 @@ pub(crate) async fn preserve(
     Ok(())
 }
 
-/// Whether preserving more of the volume could fill one of its servers.
+/// Whether a server of `volume` has so little space that keeping the handover snapshots could fill it.
 fn lacks_space(state: &ClusterState, detector: &Detector, volume: VolumeId) -> bool {
     let margin = state.volumes.get(&volume).map_or(0, |row| row.size_bytes.min(MARGIN_BYTES));
     let mut tight = state.servers.values().filter(|row| usable_bytes(row, detector) < margin);
@@ -64,7 +67,7 @@ fn lacks_space(state: &ClusterState, detector: &Detector, volume: VolumeId) -> b
     })
 }
 
-/// The deletions that are due. Their actor, which appears in the event, gives the reason.
+/// The commands that delete the handover snapshots that are due. Each command's actor field holds the reason for the audit event.
 fn deletions(
     state: &ClusterState,
     now_ms: u64,

@@ -78,7 +78,7 @@ impl Jobs {
     pub(crate) fn list(&self) -> Vec<Job> {
         let mut jobs = self.with_sources(|sources| sources.jobs());
         lock(&self.tracker).observe(&mut jobs, self.consensus.now());
-        // The reservations of migrations are part of the state.
+        // Leave out migrations, because the replicated state already records their reserved space.
         let others = jobs.iter().filter(|job| !matches!(job.id, JobId::Migration(_)));
         self.fleet.detector().set_reserved(space::reserved(others));
         jobs
@@ -108,7 +108,7 @@ impl Admission<'_> {
         self.check(Some(&JobId::Drain(server)), |sources, others| {
             let row =
                 sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
-            // Repair moves the replicas of a server that is down in any case.
+            // Skip the check for a dead server, because repair moves its replicas with or without a drain.
             if sources.detector.judge(server, sources.now).is_dead() {
                 return Ok(());
             }

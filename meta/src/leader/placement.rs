@@ -41,7 +41,8 @@ const SHORT_BACKOFF: Millis = 60_000;
 const SHED_INTERVAL: Millis = 6_000;
 /// Rebalancing migrations that may run at a time while servers are nearly full.
 const SHEDDING_MAX: usize = 4;
-/// Telemetry frames until the used space shows a migration. The first may hold older reports.
+/// The telemetry frames to wait until the reported used space reflects a finished migration. The first frame may still
+/// hold older reports.
 const FRAMES_TO_SETTLE: u64 = 2;
 
 #[derive(Default)]
@@ -94,7 +95,7 @@ pub(crate) async fn run(
         let work = rebalancer.scan(consensus, config, fleet, telemetry, predictor, warnings);
         let urgent = rebalancer.shed(consensus, fleet, telemetry);
         if urgent.is_some() {
-            // The scan's work is dropped, so the next tick must scan again.
+            // The urgent migration replaces the work that the scan found, so the next tick must scan again.
             rebalancer.scanned = None;
         }
         match urgent.map(Work::Migration).or(work) {
@@ -164,7 +165,8 @@ impl Rebalancer {
         self.failed.is_some_and(|at| now < at + backoff)
     }
 
-    /// The migration off a nearly full server, if any. It waits for neither repair nor other migrations.
+    /// Plans a migration off a nearly full server, if any. Such a migration waits neither for repair nor for other
+    /// migrations to end.
     fn shed(
         &mut self,
         consensus: &Consensus,
@@ -210,7 +212,7 @@ impl Rebalancer {
         let goals = [(Goal::Spread, steady), (Goal::FreeSpace, steady), (Goal::EvenOut, calm)];
         // The forecast's generation restarts when the planner's interval changes.
         self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
-        // A forecast peak that blocks the relief of a filling server may be gone from the next forecast.
+        // Scan again for each new forecast while a server is filling: a load peak that blocked a move may no longer be forecast.
         let filling_generation = (!space.filling.is_empty()).then_some(space.generation);
         let due_at = |time: Millis| goals.iter().filter(move |(_, from)| time >= *from);
         let is_current = self.scanned.is_some_and(|(revision, at)| {
@@ -218,7 +220,7 @@ impl Rebalancer {
                 && now < at + RESCAN_INTERVAL
                 && due_at(at).count() == due_at(now).count()
         });
-        // The forecast changes without the state, so the search for space repeats until it finds nothing to move.
+        // The forecast can change while the state does not, so scans repeat until no filling server has a replica that can move.
         if is_current && filling_generation == self.filling_generation && !self.wants_space {
             return None;
         }
@@ -287,7 +289,8 @@ fn involves(state: &ClusterState, request: &Request, matches: impl Fn(ServerId) 
     })
 }
 
-/// Rebalancing migrations run one at a time, unless servers are nearly full. Evening out also waits for all others.
+/// Rebalancing migrations run one at a time, unless servers are nearly full. `EvenOut` also waits for migrations of any
+/// other kind.
 fn may_start(state: &ClusterState, goal: Goal) -> bool {
     let running = &state.migrations.running;
     let own = running.iter().filter(|(_, row)| row.spec.reason == Reason::Rebalance).count();

@@ -53,7 +53,7 @@ pub(crate) struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Registers a request, or returns the channel of the copy that is already in progress.
+    /// Registers a request. If a request with the same key is already in progress, returns the channel for its outcome instead.
     fn claim(&self, request: u64) -> Result<watch::Sender<Decided>, watch::Receiver<Decided>> {
         let mut requests = lock(&self.requests);
         requests.retain(|_, outcome| outcome.has_changed().is_ok());
@@ -74,7 +74,7 @@ impl Snapshotter {
     }
 }
 
-/// The id of the finished snapshot that an earlier copy of this request created.
+/// The id of the finished snapshot that an earlier attempt of this request created.
 fn created_by(state: &ClusterState, args: &Begin) -> Option<u64> {
     let (key, row) = state.snapshot_named(args.volumes.first()?, &args.name).ok()?;
     let is_ours = args.request != 0 && row.request == args.request;
@@ -143,7 +143,7 @@ async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -
             Ok(Ok(Some(id))) => return Ok(id),
             Ok(Ok(None)) => {}
             Ok(Err(rejected)) => return Err(rejected.into()),
-            // Another cut of these volumes either progresses or is aborted.
+            // Keep waiting behind another cut of these volumes, which will either finish or be aborted.
             Err(Failure::Waiting { .. }) if is_queued => continue,
             Err(Failure::Waiting { .. }) => break,
             Err(failure) => return Err(failure),

@@ -109,8 +109,8 @@ fn levels(state: &ClusterState, frame: &Frame) -> BTreeMap<ServerId, Level> {
     levels
 }
 
-/// A tracker that has seen the recorded hours before `hour`, up to the query that failed, if any. The history does not
-/// show which data was moved.
+/// Builds a tracker from the recorded usage in the hours before `hour`. Stops at the first query that fails, and also
+/// returns that failure. The history does not show which data was moved.
 async fn restore(
     consensus: &Consensus,
     telemetry: &Telemetry,

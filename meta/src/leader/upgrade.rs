@@ -46,7 +46,7 @@ pub(crate) async fn run(consensus: &Consensus, fleet: &Fleet, warnings: &Warning
             sleep(RAISE_TICK).await;
             continue;
         }
-        // Learning the levels here keeps that request out of the first replication after an election.
+        // Ask for the peers' levels now, so that the first replication after an election does not have to wait for them.
         let is_in_doubt = |node| consensus.peers.level(node).is_none_or(|level| level < OLDEST);
         let levels = meta_levels(consensus, is_in_doubt).await;
         warnings.set(Finding::ServerOutdated, outdated(&levels));
@@ -103,7 +103,7 @@ pub(crate) fn server_levels(consensus: &Consensus, fleet: &Fleet) -> Vec<Process
     let now = consensus.now();
     let detector = fleet.detector();
     let levels = view.state.servers.iter().map(|(&id, row)| {
-        // An earlier run may have used another binary.
+        // Ignore a heartbeat from before the server's restart, because that process may have run another release.
         let beat = detector.beat(id).filter(|beat| beat.run == row.run);
         let beat = beat.filter(|_| !detector.judge_last_run(id, now).is_dead());
         let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
@@ -112,10 +112,10 @@ pub(crate) fn server_levels(consensus: &Consensus, fleet: &Fleet) -> Vec<Process
     levels.collect()
 }
 
-/// Returns what prevents the raise. A silent process does not: it is refused if it returns with an old release.
+/// Returns what prevents the raise. A silent process does not prevent it, but is refused if it returns with an old release.
 fn blockers(leader: MetaId, is_restoring: bool, processes: &[ProcessLevel]) -> Vec<Problem> {
     let mut blockers = outdated(processes);
-    // A restoring cluster rejects the raise, and waits for chunkservers that wait for the raise.
+    // This is a deadlock: the raise is rejected during a restore, and the restore needs chunkservers that wait for the raise.
     if is_restoring {
         let message = format!(
             "an older release began to restore the metadata of {leader}, and that restore cannot finish; stop \

@@ -36,7 +36,7 @@ pub(crate) async fn run(consensus: &Consensus, config: &MetaConfig, probed: &Pro
     }
 }
 
-/// Records the role of a new member at once, because the default of the next volume depends on it.
+/// Records at once whether a new member is a witness, because the default number of replicas depends on that.
 pub(crate) async fn ask_role(consensus: &Consensus, node: u64) {
     if let Some(health) = status_of(consensus, node).await.and_then(|status| status.health) {
         record_role(consensus, node, health.is_witness).await;

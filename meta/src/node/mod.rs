@@ -332,7 +332,7 @@ impl MetaNode {
     /// Takes a snapshot, stops serving and waits for the database to close. Exiting with RocksDB open aborts
     /// the process.
     pub async fn stop(self) {
-        // The snapshot is a current backup of a stopped cluster. A failed node cannot take one.
+        // The final snapshot serves as an up-to-date backup of a stopped cluster. A failed node cannot take a snapshot.
         let snapshot = backup::snapshot_now(&self.node.consensus.raft);
         if tokio::time::timeout(LAST_SNAPSHOT_TIMEOUT, snapshot).await.is_err() {
             tracing::warn!("timed out taking a snapshot; stopping without it");
@@ -355,8 +355,9 @@ impl MetaNode {
     }
 }
 
-/// How long a stale node keeps refusing messages before it fails. Only a refusal shows the leader why the node is gone,
-/// and the first one waits for the marker's sync, which can outlast the timeout of a heartbeat.
+/// How long a stale node keeps refusing messages before it fails. The leader learns that the node is stale only from a
+/// refusal. The first refusal may arrive after the heartbeat has timed out, because the node first syncs its marker
+/// file.
 const STALE_LINGER: Duration = Duration::from_secs(3);
 
 async fn raft_failed(node: &Handles) -> MetaError {

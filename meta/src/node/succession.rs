@@ -1,4 +1,4 @@
-//! Makes a leader that no majority can dial hand over to a node that one can.
+//! Transfers the leadership from a node that no majority can dial to a node that a majority can dial.
 
 use std::time::Duration;
 
@@ -58,9 +58,9 @@ pub(super) async fn hand_over(consensus: &Consensus, term: u64, successor: u64) 
     if consensus.led_term() != Some(term) {
         return;
     }
-    // This node leads until it learns of a higher vote. The successor cannot dial it, and for that reason also refuses
-    // its pre-votes. Voting for the successor ends the term. This is safe, because a real request for that vote would
-    // still have its log compared.
+    // This node leads until it learns of a higher vote. The successor cannot dial this node, and therefore also refuses
+    // this node's pre-votes. So this node ends its term by voting for the successor unasked. That is safe, because a
+    // real vote request from the successor would still have its log compared.
     let last_index = consensus.metrics().last_log_index;
     let leader = LeaderId::new(term, consensus.id).to_committed();
     let request = VoteRequest {

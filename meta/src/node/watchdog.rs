@@ -56,7 +56,7 @@ async fn withdraw_while_hung(consensus: &Consensus) {
             continue;
         }
         let (is_dispensable, leader) = ask_peers(consensus).await;
-        // Two rounds must agree, because a shared stall may end for the peers a moment earlier.
+        // Withdraw only after two rounds in a row, because a stall of a shared disk may end a moment earlier for the peers.
         if is_withdrawn || is_dispensable && was_dispensable {
             consensus.disk.withdrawal.send_replace(Some(Withdrawal { leader }));
             if !is_withdrawn {

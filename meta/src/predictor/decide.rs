@@ -71,7 +71,7 @@ pub(super) fn finished_copies(state: &ClusterState) -> impl Iterator<Item = &Mig
 
 /// The copy rate in bytes per second and the fixed seconds of a migration, from those that finished recently.
 pub(crate) fn migration_speed(state: &ClusterState) -> (f64, f64) {
-    // The default rate weighs as much as one second of copying.
+    // Start with one second of copying at the default rate, as a prior for the estimate.
     let mut bytes = defaults::COPY_BYTES_PER_SECOND;
     let mut seconds = 1.0;
     let mut overhead = PRIOR_OVERHEAD_SECONDS;
@@ -183,7 +183,7 @@ impl Occasion<'_> {
             host: proximity.as_ref().map(|proximity| proximity.host.clone()).unwrap_or_default(),
         };
         let before = if recommendation.reason == Reason::Reactive {
-            // A copy cannot relieve an overload that is under way before its migration ends.
+            // The overload has already begun, and the move brings no gain until its migration has ended.
             explanation.first_step = explanation.first_step.max(explanation.duration_steps);
             self.gauges.lately(&recommendation, 3)
         } else if proximity.is_some() {

@@ -34,7 +34,8 @@ use crate::{
     telemetry::Frame,
 };
 
-/// Each earlier copy for another host multiplies the time for which a program must have stayed by this.
+/// A program must stay on a host for some time before its volume is copied there. Each earlier copy for another host
+/// multiplies that time by this factor.
 const STAY_FACTOR: u64 = 4;
 const RELOCATIONS_MAX: u32 = 4;
 
@@ -124,7 +125,8 @@ fn hold(input: &Input, index: usize, reader: &Reader) -> Option<Hold> {
     }
 }
 
-/// Keeps half of the handovers, like a part of the other limits, for the relief of overload.
+/// The limits for moves towards readers. Half of the handover burst, and a part of the other limits, is reserved for
+/// relieving overload.
 fn unreserved(state: &ClusterState, policy: &RoundLimits, wall_ms: u64) -> RoundLimits {
     let handovers = state.handovers_left(wall_ms).saturating_sub(HANDOVERS_BURST / 2);
     RoundLimits {
@@ -158,14 +160,15 @@ fn is_settled(
         || elapsed_ms(reader.since_ms, wall_ms) >= required_stay_ms(state, relocations)
 }
 
-/// The stay grows with each host for which the volume was copied, so copying ends for a program that keeps moving.
+/// How long a program must stay on a host before its volume is copied there. The time grows with each earlier
+/// relocation, so that copying ends for a program that keeps moving.
 pub(super) fn required_stay_ms(state: &ClusterState, relocations: u32) -> u64 {
     let factor = STAY_FACTOR.pow(relocations.min(RELOCATIONS_MAX));
     SUSTAIN as u64 * state.predict_settings().interval_ms * factor
 }
 
-/// By volume: the pairs of segment and server that must stay apart, because a decision against overload or an
-/// operator has moved the segment within the cooldown.
+/// For each volume, the pairs of segment index and server index that a move must not bring together. An operator or a
+/// decision against overload has moved these segments within the cooldown.
 fn relieved(
     state: &ClusterState,
     input: &Input,
@@ -207,7 +210,7 @@ pub(super) struct Present<'a> {
 
 impl Present<'_> {
     /// Hands over the segments that are being read from afar, and starts the copies for announced moves. Does nothing
-    /// unless that concerns a reader that has changed since the Unix time `since_ms`.
+    /// unless one of the affected readers has changed since the Unix time `since_ms`.
     pub(super) fn commands(&self, sources: &Sources<'_>, since_ms: u64) -> Vec<Op> {
         let (policy, frame_ms, step_ms) = {
             let state = &sources.live.read().state;
@@ -230,7 +233,7 @@ impl Present<'_> {
                 settings.interval_ms,
             )
         };
-        // Steady loads fit both timelines, which differ only in the time over which a move must pay.
+        // The loads are constant, so one input serves both timelines. They differ only in how soon a move must repay its cost.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
         let input = self.input(sources, &brief, None);
         let handovers = RoundLimits { migrations: 0, ..policy };
@@ -260,7 +263,7 @@ impl Present<'_> {
             handovers: HANDOVERS_BURST as usize,
             ..usual
         };
-        // The moves need not pay within some time, so the length of a step does not matter.
+        // A requested move need not repay its cost within a time limit, so the length of a step does not matter.
         let timeline = Timeline::reactive(1.0);
         let mut input = self.input(sources, &timeline, Some(id));
         let volume = input.volumes.binary_search(&id).map_err(|_| Hold::NoDestination)?;
@@ -310,8 +313,9 @@ impl Present<'_> {
         })
     }
 
-    /// The volume's present load, followed by its forecast peak. This loop does not know when peaks come, so it
-    /// assumes that they coincide. The planning loop makes the moves that only fit because they do not.
+    /// The volume's present load, followed by its forecast peak. The fast loop does not know when peaks come, so it
+    /// assumes that all peaks coincide. Moves that fit only because the peaks come at different times are left to the
+    /// planning loop.
     fn activity(&self, id: VolumeId, timeline: &Timeline) -> Activity<'static> {
         let mut hot = BTreeMap::<u32, [f32; 2]>::new();
         for (segment, part) in self.frames.iter().flat_map(|frame| segments_of(frame, id)) {

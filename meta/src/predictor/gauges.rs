@@ -48,7 +48,7 @@ impl Gauge {
         self.usage.requests.utilisation(self.estimate.cost)
     }
 
-    /// The same, or the measured utilisation of an overloaded server if that is higher.
+    /// Like [`Self::explained`], but returns the measured utilisation of an overloaded server if that is higher.
     pub(super) fn present(&self) -> f32 {
         let measured = self.estimate.utilisation.filter(|_| self.overloaded_ms > 0);
         self.explained().max(measured.unwrap_or(0.0))
@@ -95,7 +95,7 @@ pub(crate) struct Gauges {
 }
 
 impl Gauges {
-    /// Takes a frame. `forecast` has the limits that the volumes' SLOs impose.
+    /// Updates the gauges from a frame. `forecast` has the limits that the volumes' SLOs impose.
     pub(super) fn observe(&mut self, state: &ClusterState, frame: &Frame, forecast: &LoadMap) {
         let saturated = self.servers.iter().filter(|(_, gauge)| gauge.estimate.is_saturated);
         let usages = usage::of(state, frame, &saturated.map(|(&id, _)| id).collect());
@@ -140,7 +140,7 @@ impl Gauges {
         self.worst(decision, |highs| highs.recent(since_ms))
     }
 
-    /// The same in the last period.
+    /// The worst load of a decision's volume and servers in the last period.
     pub(super) fn in_period(&self, decision: &Recommendation) -> Measured {
         self.worst(decision, Highs::in_period)
     }

@@ -44,7 +44,7 @@ const BATCH: usize = 4_096;
 const COOLDOWN_FRAMES: u64 = 3;
 const RECENT_FRAMES: u64 = 200;
 const DOUBLINGS_MAX: u32 = 5;
-/// Copies for proximity fill a server up to this share, well below that from which it sheds replicas.
+/// Copies that bring data near its reader may fill a server up to this fraction, well below the level at which it sheds replicas.
 const SPARE_FILL: f64 = 0.7;
 
 /// Everything but the load that the planner's view is built from.

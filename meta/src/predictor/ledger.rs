@@ -21,7 +21,7 @@ use crate::{
     telemetry::Frame,
 };
 
-/// A move pays if it prevents this share of the overload or the waiting that it promised to prevent.
+/// A move succeeds if it prevents this fraction of the overload or the waiting that it was expected to prevent.
 const PAID_SHARE: f64 = 0.2;
 
 /// The worst load of a volume and of a decision's servers during some time.
@@ -64,7 +64,7 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Ledger(BTreeMap<u64, Entry>);
 
-/// The utilisation that each server would have in addition if these segments were on their former servers.
+/// The change in each server's utilisation if these segments were back on their former servers.
 pub(super) fn load_if_undone<'a>(
     state: &ClusterState,
     frame: &Frame,
@@ -109,7 +109,7 @@ fn waiting_if_undone(
     decision.moves.iter().filter_map(waiting).sum()
 }
 
-/// Whether the decision approaches a host that neither reads the volume nor is expected to.
+/// Whether the decision moves data towards a host that neither reads the volume nor is expected to.
 fn is_outdated(decision: &Recommendation, readers: &Readers) -> bool {
     let is_there = |reader: &Reader| reader.locations().any(|at| at.host == decision.host);
     decision.reason == Reason::Proximity && !readers.get(decision.volume).is_some_and(is_there)
@@ -176,7 +176,8 @@ impl Entry {
         Outcome { actual, realised_gain_seconds: self.realised_gain_seconds, after: self.after }
     }
 
-    /// Whether the move paid, or `None` if it promised nothing or was barely observed.
+    /// Whether the move achieved enough of its expected gain. `None` if no gain was expected, or under half of the
+    /// steps were observed.
     fn paid(&self) -> Option<bool> {
         let observed = self.sums.iter().filter(|(_, frames)| *frames > 0.0).count() as f64;
         let observed = observed / self.sums.len() as f64;

@@ -17,7 +17,8 @@ use crate::{
     telemetry::Frame,
 };
 
-/// How far a volume has followed a host for which some servers are nearer than others.
+/// The progress of moving a volume near to its reader's host. It applies only if some servers are nearer to that host
+/// than others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     Local,

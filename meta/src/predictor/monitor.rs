@@ -29,7 +29,7 @@ use crate::{
 
 /// An overload must last for two frames, or for one frame of this length.
 const SUSTAIN_MS: u64 = 5_000;
-/// A saturated server answers fewer requests than its clients would send. Their demand counts as this much higher.
+/// A saturated server answers fewer requests than its clients would send, so its measured load is multiplied by this factor.
 const HIDDEN_DEMAND: f64 = 1.25;
 /// A server's measured load replaces its forecast peak in the load map if it is this much higher.
 const SURPRISE: f32 = 0.1;
@@ -55,7 +55,7 @@ pub(crate) struct Reaction {
 }
 
 impl Monitor {
-    /// Takes a frame. Only a node that `leads` returns commands.
+    /// Processes a telemetry frame. Returns commands only if `leads` is set.
     pub(crate) fn observe(
         &mut self,
         sources: &Sources<'_>,
@@ -64,7 +64,7 @@ impl Monitor {
         leads: bool,
     ) -> Reaction {
         let mut reaction = self.relieve(sources, frame, affinity, leads);
-        // Relief changes the servers' load, which the next frame will show.
+        // Handovers against overload change the servers' load, so moves towards readers then wait for the next frame.
         if leads && !reaction.commands.iter().any(|op| matches!(op, Op::HandOver { .. })) {
             reaction.commands.extend(self.follow(sources, &[frame], affinity, 0));
         }

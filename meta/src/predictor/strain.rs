@@ -10,7 +10,7 @@ use crate::{state::ClusterState, telemetry::Frame};
 
 /// A condition is reported once it has held for this long.
 const SUSTAIN_MS: u64 = 30_000;
-/// Time without the condition cancels this many times as much time with it.
+/// A bucket drains this many times faster while its condition is absent than it fills while the condition holds.
 const RECOVERY: u64 = 2;
 
 /// Leaky buckets that ignore bursts of a condition, and pauses in it.
@@ -26,7 +26,7 @@ struct Bucket {
 }
 
 impl<K: Ord> Sustained<K> {
-    /// Takes an interval in which the condition held for the keys of `present`.
+    /// Records an interval in which the condition held for the keys of `present`.
     fn observe(&mut self, present: BTreeMap<K, String>, interval_ms: u64) {
         self.0.retain(|key, bucket| {
             if !present.contains_key(key) {
@@ -55,7 +55,7 @@ pub(super) struct Strain {
 }
 
 impl Strain {
-    /// Takes a frame that `gauges` have already seen.
+    /// Records a frame. The caller must first update `gauges` with the same frame.
     pub(super) fn observe(&mut self, state: &ClusterState, frame: &Frame, gauges: &Gauges) {
         let is_saturated = |id| gauges.servers.get(id).is_some_and(|g| g.estimate.is_saturated);
         let saturated = gauges.servers.iter().filter_map(|(&id, gauge)| {
@@ -103,7 +103,7 @@ let bytes = rates.bytes();
 mod tests {
     use super::*;
 
-    /// Takes one character per 10 s, `x` where the condition holds, and marks the intervals that report it.
+    /// `history` has one character per 10 s, `x` where the condition holds. The result has `!` where the condition is reported.
     fn reported(history: &str) -> String {
         let mut sustained = Sustained::<u8>::default();
         let step = |mark| {

@@ -94,8 +94,7 @@ pub(super) fn of(
     usages
 }
 
-/// Whether the server answered about the reads that the present placement gives it, which is not so just after a
-/// handover.
+/// Whether the server's measured read rate is within 10 % of what the present placement implies. Just after a handover it is not.
 pub(super) fn is_consistent(usage: &Usage, load: &ServerLoad) -> bool {
     (usage.requests.reads - load.load.rates.reads).abs() <= 0.1 * load.load.rates.reads
 }

@@ -38,7 +38,7 @@ pub(super) const KEY_MEMBERSHIP: &[u8] = b"membership";
 /// An upper bound on row keys, whose first byte is a small table tag.
 const STATE_END: &[u8] = &[0xff];
 
-/// Entries applied per hand-over of the runtime thread.
+/// The most entries applied in one blocking call.
 const APPLY_BATCH: usize = 64;
 
 /// Applies the log.

@@ -156,7 +156,8 @@ impl Connection {
         A: DeserializeOwned,
         F: Future<Output = Result<Response<RaftBytes>, Status>>,
     {
-        // Silence makes the others elect a leader. A transfer would need the Raft core, which may be blocked.
+        // A node whose disk hangs sends nothing, so that the others elect a new leader. A leadership transfer would
+        // need the Raft core, which may be blocked.
         if self.local.disk.withdrawal.borrow().is_some() {
             return Err(unreachable(&Status::unavailable("the disk of this meta node hangs")));
         }
@@ -197,7 +198,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             known.committed(term, commit.index);
         }
         let previous = rpc.prev_log_id;
-        // Read before sending: a reply may be overtaken by later acknowledgements on another connection.
+        // Check this before sending, because later acknowledgements on another connection may overtake this request's reply.
         let must_match = previous.is_some_and(|id| known.has_matched(self.target, term, id.index));
         let send = |request| async move { client.append(request).await };
         match self.call(RPCTypes::AppendEntries, *limit, &rpc, send).await? {

@@ -89,7 +89,8 @@ impl RaftService {
         let last = message.last_log_id.as_ref().map_or(0, |last| last.index);
         self.origin.check_may_vote(request.metadata(), last)?;
         let candidate = message.vote.leader_id.voted_for;
-        // An older node lacks the entry that raised the level, so it cannot win, but its terms would depose the leader.
+        // A candidate of an old release lacks the entry that raised the level, so it cannot win. Refuse it early,
+        // because its higher terms would depose the leader.
         if let Some(level) = self.peers.level(candidate).filter(|_| self.origin.is_raised()) {
             check_release(candidate, level)?;
         }
@@ -161,7 +162,7 @@ impl raft_server::Raft for RaftService {
         let floors = self.check_target(&request)?;
         let message: AppendEntriesRequest<TypeConfig> = parse(&request.get_ref().data)?;
         self.peers.links.led_by(message.vote.leader_id.voted_for);
-        // An older copy can be long enough, but end in entries that were never committed.
+        // A log restored from an older copy can reach the floor, but end in entries that were never committed.
         let previous = message.prev_log_id.map(|log_id| log_id.index);
         let floor = floors.get(&self.node).filter(|&&floor| previous.is_some_and(|p| p <= floor));
         let result = self.raft.append_entries(message).await.map_err(|error| failed(&error))?;

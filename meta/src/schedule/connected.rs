@@ -12,10 +12,10 @@ use crate::{
     state::ClusterState,
 };
 
-/// The servers that one placement asks a volume's clients about.
+/// The most servers whose reachability one placement asks a volume's clients to check.
 const QUESTIONS_MAX: usize = 16;
 
-/// Asks for what a placement needs to know. Returns false while probes or answers are outstanding.
+/// Asks the volume's clients which servers they reach, for a placement. Returns false while probes or answers are outstanding.
 pub(crate) fn prepare(
     state: &ClusterState,
     detector: &mut Detector,
@@ -34,7 +34,7 @@ pub(crate) fn prepare(
     is_ready
 }
 
-/// The paths as they concern one volume.
+/// The network paths between servers, and from one volume's clients to the servers.
 pub(super) struct Connected<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) detector: &'a Detector,
@@ -71,11 +71,12 @@ impl Connected<'_> {
             return Ok(unconstrained);
         }
         let mut primaries: Vec<_> = candidates.iter().collect();
-        // A larger set beyond the clients' reach would serve nobody.
+        // Skip primaries that the clients cannot reach, even if those would allow a larger replica set.
         if primaries.iter().any(|primary| self.reach(primary.server) != Reach::Unreached) {
             primaries.retain(|primary| self.reach(primary.server) != Reach::Unreached);
         }
-        // With clients on both sides, each server is beyond someone's reach. The volume's other segments follow the writers.
+        // With clients on both sides of a partition, some client misses every server. Prefer the writers' side, as the
+        // volume's other segments do.
         primaries.sort_by_key(|primary| {
             let misses = self.detector.sides.misses((self.volume, primary.server));
             (misses, primary.low, primary.primary_rank())

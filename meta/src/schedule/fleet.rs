@@ -279,7 +279,7 @@ pub(crate) fn can_do_without(
         && !awaits_rebuild(state, server, |other| !detector.judge(other, now).is_dead())
 }
 
-/// Has the paths between the primary and a replica that it wants to remove probed. Must precede [`judge`].
+/// Requests probes between the primary and a silent replica that the primary wants to remove. Must precede [`judge`].
 pub(crate) fn note_silence(
     detector: &mut Detector,
     now: Millis,
@@ -310,7 +310,8 @@ pub(crate) fn judge(
     let primary = record.primary_member().server;
     let alive = record.member(silent).filter(|m| match detector.judge(m.server, now) {
         Liveness::Alive => true,
-        // One late heartbeat must not decide which end of a broken path continues.
+        // A suspect member behind a broken path counts as alive, so that one late heartbeat does not decide which side
+        // keeps the segment.
         Liveness::Suspect => !detector.paths.picture().works(primary, m.server),
         Liveness::Leaving | Liveness::Dead { .. } => false,
     });

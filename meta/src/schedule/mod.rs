@@ -120,7 +120,8 @@ impl Planner {
             let slowness = self.slowness.entry(tier).or_default();
             let own = |id, micros| Edge::new(id, id, micros);
             if peers.len() < COMPARED_MIN {
-                // Only a sick disk can have caused a mark here, so only a sick disk prolongs it.
+                // Too few servers to compare: only a sick disk can have caused a slow mark, so only a sick disk
+                // prolongs the mark.
                 edges = alive.iter().map(|&id| own(id, 0)).collect();
             }
             for &id in world.sick.intersection(&peers) {

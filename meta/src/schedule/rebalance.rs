@@ -54,7 +54,7 @@ const BATCH: usize = 16;
 const IMBALANCE: f64 = 1.2;
 /// The number of least loaded servers that are considered as the destination of each replica.
 const CHOICES: usize = 16;
-/// Above this fraction of its space, a server receives replicas for their count only from fuller servers.
+/// A move that evens out replica counts may fill a server beyond this fraction only if the source is fuller still.
 const ROOMY: f64 = 0.5;
 /// The number of replicas per server for which a receiver is sought.
 const REPLICAS_MAX: usize = 512;
@@ -231,7 +231,7 @@ impl<'a> Round<'a> {
         size::at_most(self.state, self.stored_bytes, segment)
     }
 
-    /// Whether replicas of `volume` may move. Safety and space move even those of a pinned volume.
+    /// Whether replicas of `volume` may move. The goals `Shed` and `Spread` move even the replicas of a pinned volume.
     fn may_move(&self, volume: VolumeId) -> bool {
         let migrations = &self.state.migrations;
         self.state.volumes.get(&volume).is_some_and(|row| row.trashed.is_none())
@@ -355,7 +355,7 @@ impl<'a> Round<'a> {
         let found = if self.goal == Goal::EvenOut {
             let load = self.load(from, 0.0, 0);
             let bytes = || self.size(record.segment);
-            // Stopping before the loads cross over keeps a replica from moving back.
+            // The destination must not end up with more load than the source, or the replica would move back.
             let stays_below =
                 |to: &Server<'_>, bytes| self.load(to, 1.0, bytes) <= self.load(from, -1.0, bytes);
             servers

@@ -16,7 +16,8 @@ use crate::{
 
 /// The number of the volume's segments, around the new one, over which striping is judged.
 const NEIGHBOURS: u32 = 64;
-/// A cooler server is preferred only until it has these shares of the neighbours' replica sets and primaries.
+/// A server with a lower forecast load is preferred only until it has these percentages of the neighbouring segments'
+/// replica sets and primaries.
 const SETS_PERCENT_MAX: u32 = 80;
 const PRIMARIES_PERCENT_MAX: u32 = 40;
 
@@ -39,7 +40,7 @@ pub(crate) fn steer(
         candidate.heat = headroom.heat_with(segment, Part::Writes, candidate.server);
         candidate.primary_heat = headroom.heat_with(segment, Part::Both, candidate.server);
     }
-    // A server that has had its share ranks with the hottest usable servers, never with the overloaded ones.
+    // A server that has reached its percentage ranks with the hottest usable servers, but never with the overloaded servers.
     let hottest = |heat: fn(&Candidate) -> Heat| {
         candidates
             .iter()

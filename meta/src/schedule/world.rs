@@ -27,8 +27,8 @@ use crate::{
     state::{ClusterState, rows::ServerRow, size::Sizes},
 };
 
-/// Failure timeouts to wait before continuing without a dead member. Removal by its primary is preferred, because that
-/// needs no new activation.
+/// The planner continues without a dead member after this many times `dead_after`. The wait lets the primary remove the
+/// member first, which needs no new activation.
 const DEAD_MEMBER_TIMEOUTS: u64 = 3;
 
 /// Timeouts and thresholds used by the planner.
@@ -121,7 +121,7 @@ impl World<'_> {
         self.is_dead(replica.server) || self.is_paused(replica)
     }
 
-    /// Whether a replica has been down for so long that a set that it blocks fills another.
+    /// Whether a replica has been down for so long that a set that it blocks should build a replacement.
     pub(super) fn stays_down(&self, replica: &Member) -> bool {
         let paused_at = self.pauses.replicas.get(&replica.replica);
         self.is_gone(replica.server)
@@ -137,7 +137,8 @@ impl World<'_> {
         self.pauses.slow_for.get(&replica.server).is_some_and(|&time| time < limit)
             && !self.is_down(replica)
             && !self.is_draining(replica.server)
-            // Packet loss can get a server marked before probes show the cause, and is no pause that will pass.
+            // Packet loss can get a server marked as slow before probes show the cause. Unlike a pause, it is not worth
+            // waiting out.
             && !self.picture.is_cut(record.primary_member().server, replica.server)
     }
 

@@ -84,7 +84,7 @@ async fn report_schedule(consensus: &Consensus, request: rpc::ScheduleReport) ->
         problems,
         is_partial: request.is_partial,
     };
-    // A schedule repeats its report with every search, which must not fill the log.
+    // A schedule repeats its report every time that it searches for volumes. Propose only changes, so that the log does not fill.
     let is_known = {
         let state = &consensus.view().state;
         let row = reported(state, &report, consensus.wall_ms())?;

@@ -231,7 +231,8 @@ async fn renew_certificate(
         match known {
             Some(known)
                 if known.users.is_superset(&row.users) && known.until_seconds >= leaf.until => {}
-            // A copy of the directory may have been renewed further than the reported one.
+            // The record already has a later expiry, perhaps because a copy of the TLS directory was renewed. Update
+            // only its users.
             Some(known) if known.until_seconds >= leaf.until => {
                 turn.record(line, LineRow { users: row.users, ..known }).await?;
             }
@@ -382,7 +383,7 @@ pub(crate) async fn revoke_certificates(
     let mut serials = Vec::new();
     for (&line, row) in &selected {
         if !lists.names_line(line) {
-            // QEMU and earlier releases know no lines, but do recognise the latest serial number.
+            // QEMU and earlier releases cannot revoke by certificate line, but do recognise the line's latest serial number.
             let is_member = Line::embedded(&row.serial).is_some();
             serials.push(if is_member { row.serial.clone() } else { line.serial([0; 5]) });
         }

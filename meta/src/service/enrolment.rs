@@ -47,7 +47,8 @@ pub(super) async fn terms(
     Ok(HostTerms { remaining: count, lifetime_seconds, server_only, rejoins })
 }
 
-/// `own` is the line of a machine that repeats its claim, and whose servers may already run.
+/// Fails if a host or a certificate has `name`. `own` is the certificate line of a machine that repeats its claim, and
+/// whose servers may already run.
 fn check_name_is_free(
     consensus: &Consensus,
     name: &str,
@@ -72,7 +73,8 @@ fn check_name_is_free(
         is_valid && Some(line) != own && row.name.eq_ignore_ascii_case(name) && row.host().is_none()
     });
     let Some(row) = namesakes.values().next() else { return Ok(()) };
-    // The namesake may differ in letter case. Revoking its certificate would stop a running host.
+    // The certificate may belong to a host whose name differs only in letter case. Do not advise revoking it, which
+    // would stop that host.
     check_no_host(&row.name)?;
     Err(Rejected::conflict(format!(
         "the name {name:?} belongs to another certificate; choose another name, or run `tidewater cert revoke {}`",
@@ -80,7 +82,8 @@ fn check_name_is_free(
     )))
 }
 
-/// The lines follow from the claim, so a machine that repeats it with new keys leaves no second line behind.
+/// Derives the certificate line from the claim, so that a machine that repeats its claim with new keys does not create
+/// a second line.
 fn line(enrolment: &str, role: Role) -> Line {
     Line::of(role.name().as_bytes(), enrolment.as_bytes())
 }
@@ -140,7 +143,7 @@ pub(super) async fn enrol(
     };
     let id = enrolment_id(&request.id, &claimant.digest);
     let server_line = line(&id, Role::Server);
-    // The turn also keeps two machines from taking one name.
+    // Holding the issuer's lock also keeps two machines from taking the same name.
     let turn = issuing.turn(consensus).await?;
     if published(&consensus.view().state)?.names_line(server_line) {
         return Err(Rejected::conflict("this machine's certificate has been revoked")

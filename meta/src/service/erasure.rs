@@ -74,7 +74,7 @@ async fn change(
             crate::telemetry::refresh_sizes(consensus, telemetry, row.id).await;
             let own = JobId::Encode(row.id);
             admission.check(Some(&own), |sources, others| sources.admit_encode(row, others))?;
-            // Otherwise the order would wait for the thaw, which may lack the space to finish.
+            // Cancel any thaw first. Otherwise the order to encode would wait for the thaw, which may lack the space to finish.
             match consensus.propose(Command::Job(job::Op::CancelThaw { volume: row.id })).await {
                 Ok(_) | Err(Failure::Rejected(_)) => {}
                 Err(failure) => return Err(failure),

@@ -27,7 +27,7 @@ const FENCE_WAIT: Duration = Duration::from_secs(1);
 /// The longest wait for any other change.
 const WAIT: Duration = Duration::from_secs(2);
 
-/// Waits until the state `is_reached`, or for `limit`.
+/// Waits until `is_reached` returns true for the state, but at most for `limit`.
 async fn wait(
     consensus: &Consensus,
     limit: Duration,
@@ -42,7 +42,7 @@ async fn wait(
     }
 }
 
-/// Returns the attachment once it `is_reached`, or after `limit`.
+/// Returns the attachment once `is_reached` returns true for it, or after `limit`.
 async fn await_attachment(
     consensus: &Consensus,
     session: SessionId,
@@ -105,7 +105,7 @@ pub(super) async fn claim_lock(
     };
     consensus.propose(Command::Handover(Op::Claim { session, force: false })).await?;
     wait(consensus, YIELD_TIME, move |state| !is_pending(state)).await?;
-    // This command is rejected if the source has declined, however late.
+    // The forced claim is rejected if the source has declined the handover, even after the wait above.
     if consensus.view().state.attachments.get(&session).is_some_and(AttachmentRow::is_incoming) {
         consensus.propose(Command::Handover(Op::Claim { session, force: true })).await?;
     }

@@ -142,7 +142,7 @@ async fn begin_job(
         let state = sources.state;
         let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
         let demand = sources.write_demand(volume, &growth, others);
-        // A locked volume is of no use, so every attempt to unlock it is worth making.
+        // An unfinished rollback locks the volume, so a new attempt is allowed even without enough space.
         if !state.snapshots.rollbacks.contains(&id) {
             sources.admit(own.kind(), &demand, others)?;
         }

@@ -108,7 +108,7 @@ fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {
 
 /// Records that meta node `id` is leaving. A node with an empty disk must never get an id that has voted.
 pub(super) async fn retire_meta_id(consensus: &Consensus, id: u64) -> Reply<()> {
-    // Removing an old meta node can unblock the raise, so this also runs at the lowest levels.
+    // Removing an old meta node can unblock the raise of the feature level, so this function also runs at the lowest levels.
     let is_possible = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
     if is_possible && consensus.check_decides().is_ok() {
         consensus.propose(Command::Join(Op::RetireMetaId { id })).await?;
@@ -161,7 +161,7 @@ async fn perform(
     consensus.linearized().await?;
     let claim = sha256(&request.claim);
     let claimant = Claimant { digest: claim, from: from.to_canonical().to_string() };
-    // A machine that has claimed a host token continues on its own row.
+    // A machine that has already claimed a host token has its own enrolment row, which replaces the token's row.
     let own_id = enrolment_id(&request.id, &claim);
     let mut id = if row(consensus, &own_id).is_ok() { own_id.clone() } else { request.id.clone() };
     let mut certificates = None;
@@ -193,7 +193,7 @@ async fn perform(
         (Step::Finish, Stage::Joining) => {
             consensus.propose(Command::Join(Op::Finish { id: id.clone(), claim })).await?;
         }
-        // Repetitions by the machine that claimed the token.
+        // The machine that claimed the token is repeating a step that has already succeeded.
         (Step::Claim, Stage::Joining) | (Step::AddMetaNode | Step::Finish, Stage::Used) => {}
         (_, stage) => {
             return Err(Rejected::conflict(format!("join token {id} is {}", stage.name()))

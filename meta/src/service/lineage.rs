@@ -18,7 +18,7 @@ use crate::{
 const WAIT: Millis = 750;
 const POLL: Duration = Duration::from_millis(20);
 
-/// Keeps other registrations of a server out until it is dropped, so that two copies cannot both be admitted.
+/// A guard that blocks other registrations of a server, so that two copies of its data directory cannot both be admitted.
 pub(super) struct Admitted<'a>(&'a Fleet, ServerId);
 
 impl Drop for Admitted<'_> {
@@ -51,7 +51,7 @@ pub(super) async fn admit<'a>(
             let now = consensus.now();
             let state = &view.state;
             let row = state.index.stores.get(&new.store).and_then(|id| state.servers.get(id));
-            // A restored backup holds an old run, which proves nothing.
+            // Skip the check during a restore, because the run id in the backup may be out of date.
             let Some(row) = row.filter(|_| state.restoring().is_none()) else { return Ok(None) };
             let verdict = {
                 // Silence from before this term, or during a stall of this process, proves nothing.

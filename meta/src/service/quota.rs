@@ -34,7 +34,7 @@ fn parse(request: rpc::SetQuotaRequest) -> Result<Op, &'static str> {
             let permille = overcommit.map(|factor| (factor * PERMILLE as f64).round() as u64);
             Ok(Op::Cluster { permille })
         }
-        // Grants use this pattern syntax. Taken literally, it would cap nothing.
+        // Grants accept a trailing `*`, but a quota would take it literally and so limit no volume.
         (false, ..) if prefix.ends_with('*') => Err("a prefix is not a pattern; omit the *"),
         (false, ..) => Ok(Op::Prefix { prefix, limit_bytes }),
     }

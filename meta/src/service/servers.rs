@@ -66,7 +66,7 @@ pub(super) async fn register_server(
         control: address.control,
         shards: address.shards,
         devices: wire::devices(request.devices)?,
-        // Servers also register before the raise, when the log cannot carry this field.
+        // Servers also register before the feature level is raised, when log entries cannot carry this field yet.
         is_unverified: request.server != 0
             && request.recorded_runs.is_empty()
             && consensus.view().state.feature_level() >= OLDEST,
@@ -85,7 +85,7 @@ pub(super) async fn register_server(
     }
     let applied = consensus.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
-    // A finalization whose caller has disconnected releases its lock, and may still commit.
+    // Check again: a finalization of the upgrade releases its lock if its caller disconnects, but may still commit.
     check_level(consensus, request.supported_level)?;
     if !is_new {
         let older_level = older_level(request.supported_level);

@@ -284,7 +284,7 @@ async fn report_tiers(
         let program = view.state.tier_program(volume);
         let score = program.and_then(|program| predictor.program_score(program));
         let score = score.or_else(|| predictor.volume_score(volume));
-        // A program that is about to arrive nearby needs its working set as a peak does.
+        // Treat a program that is about to arrive near this server like an imminent peak, so that its working set is promoted.
         let arrival = (acts && readers.is_awaited(volume, server)).then_some(Duration::ZERO);
         (score.map(|score| score as f32), arrival.or_else(|| predictor.next_peak(volume)))
     };

@@ -66,7 +66,7 @@ async fn feed(
     let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), ..Cursor::default() };
     let mut greets = true;
     loop {
-        // Both under one lock, so that no change falls in between.
+        // Read the update and subscribe under one lock, so that no change falls in between.
         let (update, changed) = {
             let view = consensus.view();
             (cursor.next(&view, filter), view.subscribers.changed(filter.topic()))
@@ -94,9 +94,9 @@ struct Cursor {
     at: Option<Revision>,
     /// The last size sent for the watched volume.
     size_bytes: u64,
-    /// The expiry time of its last reported handover, which tells handovers apart.
+    /// The expiry time of the volume's last reported handover, which tells handovers apart.
     handover: Option<u64>,
-    /// The last limits sent for it.
+    /// The last limits sent for the watched volume.
     limits: Option<rpc::VolumeLimits>,
 }
 

@@ -32,7 +32,7 @@ impl SimMeta {
         Some(self.state.segment(args.segment)?.member(keep)?.server)
     }
 
-    /// Takes the report that came with the server's latest heartbeat, and returns the servers that it must probe.
+    /// Records the report that came with the server's latest heartbeat, and returns the servers that it must probe.
     pub fn exchange_probes(
         &mut self,
         server: ServerId,
@@ -42,7 +42,7 @@ impl SimMeta {
         self.detector.paths.exchange(server, report, now)
     }
 
-    /// Takes the results in a client's heartbeat, and returns the probes that its sessions must make.
+    /// Records the probe results in a client's heartbeat, and returns the probes that its sessions must make.
     pub fn exchange_client_probes(
         &mut self,
         request: &rpc::SessionHeartbeats,

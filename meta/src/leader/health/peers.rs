@@ -14,9 +14,9 @@ use crate::{
     sync::lock,
 };
 
-/// Below the three seconds for which a client waits for the leader's answer.
+/// The timeout of a probe. Shorter than the three seconds for which a client waits for the leader's answer.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Replaces the timeout for a node that was down at the last probe, if a client is waiting.
+/// The shorter timeout that is used while a client is waiting, for a node that was down at the last probe.
 const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The results of probing the meta nodes.

@@ -87,7 +87,7 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, tiering: &Ti
 
 /// The attached volumes whose program differs from the recorded one.
 fn new_owners(state: &ClusterState) -> Vec<(VolumeId, String)> {
-    // Only a program's policy is worth a log entry per attachment.
+    // Recording an owner costs a log entry per attachment, so skip it unless some program has a tiering policy.
     if state.policies.tiering.programs.len() == 0 {
         return Vec::new();
     }

@@ -20,9 +20,9 @@ pub(crate) use self::picture::{Link, Picture};
 const REPORT: &str = "tidewater-links-bin";
 /// How long a peer's report counts. Each probe, in either direction, renews it.
 pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(4);
-/// Leader leases for which probes must fail. A stall of that length would cause an election anyway.
+/// Probes must fail for this many leader leases before a link counts as faulty. A stall that long would cause an election anyway.
 const FAULT_LEASES: u32 = 2;
-/// Leader leases without a leader, after which a node also supports a candidate that it cannot dial.
+/// After this many leader leases without a leader, a node also supports a candidate that it cannot dial.
 const LAST_RESORT_LEASES: u32 = 5;
 
 /// This node's probes, its peers' reports and its recent Raft traffic. All maps are by node id.

@@ -15,9 +15,9 @@ pub(super) struct LinkAssessment {
     failing_since: Option<Instant>,
     /// The length of the current run of failures or successes.
     streak: u32,
-    /// The way in which the current run of failures fails.
+    /// The kind of fault that the current run of failures indicates.
     suspected: MetaLinkFault,
-    /// Failures since one showed packet loss.
+    /// The number of failed probes since the last probe that showed packet loss.
     since_loss: Option<u32>,
 }
 

@@ -102,7 +102,7 @@ fn changes(
     change.into_iter().collect()
 }
 
-/// Drains the ready base with the fewest references, if it has none or is not the only one.
+/// Drains the ready base with the fewest references, if that base has no references or another base is also ready.
 fn superseded(record: &SegmentRecord, usage: &Usage) -> Option<Change> {
     // A primary that is busy, or has yet to learn that a base is ready, may still add references.
     if usage.busy || usage.revision != record.revision {

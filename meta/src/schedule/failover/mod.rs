@@ -91,7 +91,7 @@ pub(crate) struct Supervisor {
     agents: BTreeMap<RunId, Heard>,
     /// The current generation and phase, and when this leader first saw them.
     entered: Option<((u64, Phase), Millis)>,
-    /// Since when the holder has lacked storage that a standby reaches.
+    /// Since when the holder has been unable to reach storage that a standby can reach.
     cut_off_since: Option<Millis>,
     /// Since when the program has served without a standby.
     alone_since: Option<Millis>,
@@ -206,8 +206,8 @@ impl Supervisor {
             let reason = format!("a volume of instance {instance} was detached");
             return self.fail_over(state, row, now, reason);
         } else if is_silent {
-            // Silence counts only while a standby was being heard. Otherwise the leader may be the one that
-            // was stalled, cut off or newly elected.
+            // The holder's silence counts only for the time in which the leader heard a standby. Otherwise the leader
+            // itself may have been stalled, cut off or newly elected.
             let reason = format!("instance {instance} is silent");
             if self.standbys(row, now).any(|standby| lasted(standby.since)) {
                 return self.fail_over(state, row, now, reason);

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// A job with more segments than this is predicted in as many groups of segments.
+/// To bound the work, the segments of a larger job are placed in at most this many groups.
 const GROUPS_MAX: usize = 2_048;
 
 /// The rule for the space that a server must keep free when it takes a replica.
@@ -203,7 +203,7 @@ impl Sources<'_> {
                 Some((base, fragment, u64::from(base.stripes()) * CHUNK_BYTES))
             })
         };
-        // Sizes may be unreported or stale, so the replicas share the used space that they do not explain.
+        // Sizes may be unreported or stale, so any used space that the known sizes do not explain is divided among the replicas.
         let sizes = records().map(|record| size::at_least(self.sizes, record));
         let explained: u64 = sizes.chain(fragments().map(|(_, _, bytes)| bytes)).sum();
         let extra = self.used_bytes(row).saturating_sub(explained) / u64::from(copies.max(1));

@@ -46,7 +46,7 @@ pub(crate) struct Run {
 #[derive(Debug, Default)]
 pub(crate) struct ProtectionPlan {
     pub(crate) runs: Vec<Run>,
-    /// The expired snapshots that only readers keep, each with the interval of its schedule.
+    /// The expired snapshots that are kept only because they are being read, each with the interval of its schedule.
     pub(crate) read: Vec<(SnapshotKey, u64)>,
 }
 

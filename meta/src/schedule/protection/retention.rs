@@ -10,7 +10,7 @@ use crate::state::{
     snapshot::{SnapshotKey, SnapshotRow},
 };
 
-/// A cut that nothing but a reader can still need.
+/// An expired cut, which can be deleted once none of its snapshots is being read.
 pub(crate) struct Expired {
     pub(crate) id: u64,
     /// Not empty.
@@ -86,7 +86,8 @@ impl<'a> Cuts<'a> {
         for &volume in covered {
             let all: Vec<_> = self.state.scheduled_snapshots(self.policy, volume).collect();
             kept.extend(kept_ids(&all, rules, zone));
-            // A damaged cut may still have the wanted file, but must not displace an intact one.
+            // Also apply the rules to the intact cuts alone. A damaged cut may still be useful, but must not displace
+            // an intact cut.
             let intact: Vec<_> = self.intact(volume).collect();
             if intact.len() < all.len() {
                 kept.extend(kept_ids(&intact, rules, zone));

@@ -36,7 +36,8 @@ struct Limits {
 
 const SHEDDING: Limits =
     Limits { start: NEARLY_FULL, stop: 0.75, gap: 0.03, ceiling: f64::INFINITY };
-/// Evening out stops above [`super::ROOMY`], so that moves for the replica count do not undo it.
+/// The limits for evening out used space. They lie above [`super::ROOMY`], so that evening out replica counts does not
+/// undo the moves.
 const EVENING: Limits = Limits { start: 0.6, stop: 0.6, gap: 0.2, ceiling: f64::INFINITY };
 
 fn fill(server: &Candidate) -> f64 {
@@ -95,7 +96,7 @@ fn receiver(
     let is_urgent = round.goal == Goal::Shed;
     let fits = |to: &&Server<'_>| {
         to.candidate.fill(bytes) <= limits.ceiling.min(fill(from) - limits.gap)
-            // Another tier changes the volume's speed, which only failing writes justify.
+            // A move to another tier changes the volume's speed, so it is allowed only if the source already refuses new data.
             && (to.row.tier() == tier || is_urgent && from.low)
             && round.is_home(record, to)
             && round.can_hold(record, &peers, to)

@@ -83,8 +83,8 @@ struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    /// The widest domain whose loss would leave fewer than `needed` of `set`, if a move within `home` would put fewer
-    /// there. Also returns how many would be left.
+    /// The widest failure domain whose loss would leave fewer than `needed` servers of `set`, and how many it would
+    /// leave. A domain counts only if a move that the pin `home` allows could take a replica out of it.
     fn fatal_loss(
         &self,
         set: &[ServerId],

@@ -24,7 +24,7 @@ use crate::{
     state::{command::Command, domains::zone, rows::Topology},
 };
 
-/// How long a client's link must have worked before it is used to avoid another, so that primaries cannot flap.
+/// How long a client's link to a server must have worked again before that server may become the primary. This prevents flapping.
 pub(in crate::schedule) const RECOVERED_AFTER: Millis = 10_000;
 /// How long a primary must have waited for a live member before the set recovers without that member. A recovery holds
 /// requests for a whole transfer, so it is worse than a link that still delivers something.
@@ -33,11 +33,11 @@ const BLOCKED_AFTER: Millis = 2_000;
 /// How soon a set can serve under a given primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Prospect {
-    /// Enough members work with it.
+    /// Enough members can work with this primary.
     Serves,
-    /// It is the serving primary, and must promote a learner before the blocking member can leave.
+    /// This primary is already serving, and must promote a learner before the blocking member can leave.
     Refills,
-    /// It must activate alone, and then promote a learner.
+    /// This primary must activate alone, and then promote a learner.
     Recovers,
     Blocked,
 }
@@ -52,7 +52,7 @@ struct Rank {
     clients_cut_off: usize,
     prospect: Prospect,
     is_isolated: bool,
-    /// Stands in for the clients' side while they have not reported it, or reach both sides.
+    /// Chooses a side of the partition while the clients have not reported which side they reach, or reach both.
     is_cut_from_anchor: bool,
     working_members: Reverse<usize>,
     is_secondary: bool,
@@ -79,7 +79,7 @@ impl Connectivity<'_> {
         let is_split = self.live().any(|m| world.picture.is_cut(primary.server, m.server));
         let is_stranded = self.live().count() < self.quorum();
         if !is_split && !is_stranded {
-            // Such a set needs the answers whichever server is to blame, so its clients probe during the surveys.
+            // A set that can serve from one member needs its clients' answers whichever server is at fault, so ask them early.
             if self.quorum() == 1 {
                 questions.extend(self.unanswered());
             }
@@ -100,7 +100,8 @@ impl Connectivity<'_> {
         if left_out.iter().any(|member| world.keeps(record, member.server)) {
             return None;
         }
-        // The side that loses could not use the volume. If nobody is waiting, the next attach decides.
+        // Choosing a side of a split makes the volume unusable on the other side. If no client is waiting, the next
+        // attach decides.
         let is_unused = world.sides.deciders(world.state, record.segment.volume).next().is_none();
         if is_unused && left_out.iter().any(|member| self.is_across_a_split(best.server, member)) {
             return None;
@@ -128,7 +129,8 @@ impl Connectivity<'_> {
         Some(change_set(record, change, reason))
     }
 
-    /// Moves a primary that only its clients cannot reach, to a member from which no other job would take it again.
+    /// Moves a primary that the other members reach but a client does not. Chooses a member that no other job would
+    /// replace as primary.
     fn reroute(&self) -> Option<Command> {
         let Self { world, record, .. } = *self;
         let link = (record.segment.volume, record.primary_member().server);
@@ -232,7 +234,8 @@ impl Connectivity<'_> {
         self.world.sides.reach(self.world.state, (self.record.segment.volume, server))
     }
 
-    /// The questions on whose answers the choice depends. An isolated server can form no set, unless one member suffices.
+    /// The links from clients to servers that must be checked before a primary is chosen. An isolated server is
+    /// skipped, unless the set can serve from one member.
     fn unanswered(&self) -> Vec<Link> {
         let picture = self.world.picture;
         let is_eligible = |m: &&Member| self.quorum() == 1 || !picture.is_isolated(m.server);
@@ -247,7 +250,7 @@ impl Connectivity<'_> {
     fn is_cut_from_clients(&self, member: &Member) -> bool {
         let World { links, now, .. } = *self.world;
         let link = (self.record.segment.volume, member.server);
-        // Taking the primary from a server needs stronger evidence than withholding it.
+        // Replacing the current primary needs stronger evidence than ruling out another member as the next primary.
         let is_reported = if member.replica == self.record.primary {
             links.broken.contains(&link)
         } else {
@@ -257,8 +260,9 @@ impl Connectivity<'_> {
         is_reported || self.reach(member.server) == Some(Reach::Unreached)
     }
 
-    /// A server that is the same for all segments of the volume: the one that is nearest to most holders, or else the
-    /// first. Once a client has answered, only a set that can continue on any one member still needs it.
+    /// A reference server by which all segments of the volume choose the same side of a partition: the server nearest
+    /// to most holders, or else the first. Once a client has reached a member, only a set that can serve from one
+    /// member needs an anchor.
     fn anchor(&self) -> Option<ServerId> {
         let World { state, picture, sides, .. } = *self.world;
         let is_answered = self.live().any(|m| self.reach(m.server) == Some(Reach::Reached));

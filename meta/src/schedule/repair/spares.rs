@@ -87,7 +87,7 @@ impl<'a> SparePool<'a> {
         self.spares_of(record, When::Now).pick().is_some()
     }
 
-    /// Whether a primary on `server` could fill a spare, once that has a slot for a learner.
+    /// Whether a primary on `server` could copy the segment to some spare, once that spare has a free learner slot.
     pub(super) fn has_spare_for(&self, record: &SegmentRecord, server: ServerId) -> bool {
         self.spares_around(record, server, When::Eventually).pick().is_some()
     }
@@ -141,7 +141,8 @@ impl<'a> SparePool<'a> {
             && self.spares_of(record, When::Eventually).pick().is_none()
     }
 
-    /// Whether a set accepts no writes, and has no replica on the way that would be as good as one on a slow spare.
+    /// Whether a slow spare may be used: the set has too few live members to accept writes, and no learner or slow
+    /// former member can catch up.
     fn accepts_slow_spare(&self, record: &SegmentRecord) -> bool {
         let world = self.world;
         let can_catch_up = |replica: &Member| {
@@ -197,7 +198,8 @@ impl<'a> SparePool<'a> {
                 } else {
                     !leaves_room || free_bytes >= bytes + write_room::bytes(&spare)
                 };
-                // A server that has just evicted replicas would fill again, so only a last replica is copied to it.
+                // A server that has just evicted replicas would fill again, so it is used only for a segment with one
+                // live replica left.
                 if !fits || live > 1 && self.evictions.was_recently_full(spare.server) {
                     continue;
                 }

@@ -79,7 +79,7 @@ impl Forwarder {
         Authorized { consensus, warnings: Arc::clone(&self.warnings), inner }
     }
 
-    /// Returns the sender, and the address that it cannot reach, if it asks for forwarding and may have it.
+    /// If the sender asks for forwarding and is eligible, returns the sender and the address that it cannot reach.
     fn asked_by(&self, request: &Request) -> Option<(Sender, String)> {
         let agent = request.headers().get(http::header::USER_AGENT)?.to_str().ok()?;
         let unreachable = requested_by(agent)?;
@@ -112,7 +112,7 @@ impl Forwarder {
             .is_some_and(|leader| self.consensus.peers.links.hears(leader))
     }
 
-    /// Completes the reply of this node as the leader.
+    /// Adds the forwarding header to a reply that this node gives as the leader, and records the path of a forwarded heartbeat.
     fn answered(&self, call: &rpc::ForwardRequest, reply: &mut Response) {
         let members = self.consensus.members();
         let Some(own) = members.membership().get_node(&self.consensus.id) else { return };

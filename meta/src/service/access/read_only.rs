@@ -64,7 +64,7 @@ pub(super) fn check_attach(
     if request.take_over {
         return Err(forbidden(&format!("take over volume {name:?}"), FULL_GRANT));
     }
-    // Without this term a reader conflicts with no holder, so it replaces only its own earlier runs.
+    // A reader that does not exclude writers conflicts with no holder, so it can replace only its own earlier runs.
     if request.excludes_writers && !is_snapshot {
         return Err(forbidden(
             &format!("lock out the writers of volume {name:?}, as a mounted file system must"),
@@ -74,8 +74,8 @@ pub(super) fn check_attach(
     Ok(())
 }
 
-/// Attributes a nameless attachment to the calling program if its grant is read-only. The program could not end it
-/// otherwise, because a nameless reader may be anybody's.
+/// Attributes an attachment that names no program to the caller, if the caller's grant is read-only. The caller could
+/// not detach it otherwise, because an unattributed reader may belong to any program.
 pub(in crate::service) fn name_reader(state: &ClusterState, request: &mut rpc::AttachRequest) {
     let Some(identity) = super::program().filter(|_| request.program.is_empty()) else { return };
     let (name, _) = Scope { identity: &identity, state }.target(request);

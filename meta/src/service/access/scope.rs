@@ -95,7 +95,7 @@ impl Scope<'_> {
         names.iter().try_for_each(|name| self.volume(name))
     }
 
-    /// The volume of `name` if that is a `VOLUME@SNAPSHOT`, which it is unless a volume has that name.
+    /// The `VOLUME` part if `name` has the form `VOLUME@SNAPSHOT`, and no volume has that entire name.
     fn labelled<'n>(&self, name: &'n str) -> Option<&'n str> {
         let (volume, _) = name.rsplit_once('@')?;
         self.state.volume_named(name).is_none().then_some(volume)
@@ -150,7 +150,7 @@ impl Scope<'_> {
         }
     }
 
-    /// Ended sessions pass, so that the reply can name them without failing the others.
+    /// Allows sessions that have ended, so that the reply can list them without failing the heartbeats of the other sessions.
     pub(super) fn heartbeats(&self, sessions: &[u64]) -> Result<(), Denial> {
         let mut rows = sessions.iter().filter_map(|&id| self.state.attachments.get(&SessionId(id)));
         rows.try_for_each(|row| match row.holder.own_names().0.as_str() {
@@ -223,7 +223,7 @@ impl Scope<'_> {
             "which it did not create"
         } else if self.state.clone_names(|of| of == key).iter().any(|c| !self.identity.may_read(c))
         {
-            // The handler's refusal would name them.
+            // Refuse here, because the handler's error would reveal the names of those clones.
             "which has clones outside its grants"
         } else {
             return Ok(());

@@ -59,7 +59,7 @@ fn check_raised(consensus: &Consensus, warnings: &Warnings, path: &str) -> Reply
     if !consensus.live.awaits_raise() || precedes_raise(path) {
         return Ok(());
     }
-    // A follower may only be behind, and does not know what blocks the raise.
+    // Only the leader refuses. A follower may merely lag behind the raise, and does not know what blocks it.
     consensus.check_leads()?;
     let blockers = warnings.all().remove(&Finding::UpgradeBlocked).unwrap_or_default();
     let cause = match &blockers[..] {

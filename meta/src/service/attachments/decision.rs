@@ -48,9 +48,10 @@ pub(super) enum Decision {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fencing {
     Required,
-    /// The command itself fails unless it replaces the client's previous process.
+    /// The wait is optional, because the command itself fails unless it replaces the client's previous process.
     Optional,
-    /// A higher token shows that another writer has attached between the decision and its command.
+    /// The wait is optional up to this token. A higher token shows that another writer attached between the decision
+    /// and its command.
     OptionalUpTo(Token),
 }
 
@@ -108,13 +109,13 @@ fn gateway_fencing(state: &ClusterState, attach: &Attach, ended: &[String]) -> F
     let is_rival = |row: &AttachmentRow| {
         conflict(row, attach.mode, attach.terms.excludes_writers) && !has_ended(row)
     };
-    // A further shared writer does not raise the token, so a take-over could end one that this decision has missed.
+    // A further shared writer does not raise the token, so a take-over could end a writer that attached after this decision.
     let may_miss_rival = attach.take_over && !volume.exclusive_last;
     if may_miss_rival || state.attachments_of(volume.id).any(is_rival) {
         return Fencing::Required;
     }
-    // Ending a writer by force raises the token, and an acknowledgement also binds the segment's later primaries.
-    // A higher value is no acknowledgement, but the mark of a forced segment.
+    // Ending a writer by force raises the token, and an acknowledged token also binds the segment's later primaries.
+    // Compare for equality, because a higher value marks a forced segment and is not an acknowledgement.
     let is_acknowledged = state
         .segments_of(volume.id, 0)
         .all(|record| record.active.is_some_and(|(_, acked)| acked == volume.token));

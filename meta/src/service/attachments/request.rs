@@ -60,7 +60,8 @@ impl Access {
 
 impl Request {
     pub(super) fn parse(request: rpc::AttachRequest) -> Reply<Self> {
-        // Such a client would read zeroes in place of a clone's inherited data. No client sets the field in a resume.
+        // A client without `reads_snapshots` would read zeroes in place of a clone's inherited data. No client sets the
+        // field in a resume.
         if !request.reads_snapshots && !request.resume {
             let message = format!("the client is older than release 0.4.0: {UPGRADE_REMEDY}");
             return Err(Rejected::conflict(message).into());

@@ -135,7 +135,7 @@ impl Case<'_> {
             || self.record.is_recovering() && self.record.former.iter().any(is_on_it)
     }
 
-    /// Whether keeping the replica on `keep` would give up sound replicas in vain, provided that the segment activates.
+    /// Whether forcing the segment onto `keep` would needlessly discard healthy replicas, assuming that the segment activates.
     pub(super) fn needs_no_force(&self, keep: ServerId) -> bool {
         let is_there = |m: &Member| m.server == keep || self.servers.is_alive(m.server);
         !self.is_alone(keep)

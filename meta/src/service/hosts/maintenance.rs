@@ -37,7 +37,7 @@ pub(super) async fn start_host_maintenance(
     let consensus = &reviewer.consensus;
     let host = list::find(reviewer, &request.name).await?;
     check_stays(&host)?;
-    // Two hosts must not each be admitted because the other is in service.
+    // Serialise the requests, so that two hosts cannot both enter maintenance by each counting on the other to stay in service.
     let admission = jobs.admit().await?;
     let name = host.name.clone();
     let meta_nodes = meta_ids(&host);
@@ -84,7 +84,8 @@ fn handovers(reviewer: &Reviewer, host: &rpc::Host) -> Vec<Command> {
     let mut commands = Vec::new();
     for server in server_ids(host) {
         for record in state.replicated_on(server) {
-            // A migration would move its primary back. The server hands that one over when it stops.
+            // Skip migrating segments, because the migration would move the primary back. The server hands those over
+            // when it stops.
             let is_migrating = state.migrations.intent(record.segment).is_some();
             if record.primary_member().server != server || !record.is_served() || is_migrating {
                 continue;

@@ -180,7 +180,8 @@ fn replace(step: &mut Step<'_>, old: &AttachmentRow, args: &Attach, reason: &str
     begin(step, old.volume, args, old.snapshot)
 }
 
-/// A promotion creates attachments for an agent of any release, so heartbeats are promised only on adoption.
+/// Starts monitoring an attachment's heartbeats when its agent adopts it. A promotion creates unmonitored attachments,
+/// because the agent may run any release.
 fn adopt(step: &mut Step<'_>, session: SessionId, liveness: Liveness) {
     let attachments = &mut step.state.attachments;
     if liveness != Liveness::Unmonitored
@@ -309,10 +310,10 @@ pub(super) fn ready(step: &mut Step<'_>, session: SessionId, token: Token) -> Ou
 pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Outcome {
     let row = find(step.state, session)?.clone();
     end(step, &row, if force { "forced" } else { "detached" });
-    // A destination has written nothing, and its end must not disturb the source.
+    // The destination of a handover has written nothing, so detaching it must not fence the source.
     if force && !row.is_incoming() {
         raise_token(step, row.volume);
-        // The writer's clients must not return as if nothing had happened.
+        // Reset the tenure, so that the fenced writer's clients cannot reconnect as if nothing had happened.
         if !reads(row.mode)
             && let Some(volume) = step.state.volumes.get_mut(&row.volume)
         {

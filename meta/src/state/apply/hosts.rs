@@ -102,7 +102,7 @@ fn withdraw(
     Ok(Applied::Done)
 }
 
-/// Deletes a withdrawal, and undoes its marks on the servers that remain.
+/// Ends a host's maintenance or removal, and undoes the cordons and drains that it set on the remaining servers.
 fn end(step: &mut Step<'_>, name: &str, row: &Withdrawal, change: &str) -> Outcome {
     step.state.hosts.withdrawn.remove(&name.to_owned());
     record(step, name, change);

@@ -94,7 +94,7 @@ fn operator_pin(state: &ClusterState, volume: VolumeId, home: Home) -> Option<Ho
 fn has_forgotten_planner_move(state: &ClusterState, volume: VolumeId) -> bool {
     let decisions = &state.predict.decisions;
     if (decisions.len() as u64) < state.predict_totals().decisions {
-        // The oldest decisions are gone too. A standing never expires, but it also counts vetoes.
+        // The oldest decisions have been dropped too. Use the volume's `acted_ms`, which never expires but is also set by a veto.
         return state.standing(volume).acted_ms.is_some();
     }
     let own = decisions.iter().filter(|(_, row)| row.recommendation.volume == volume);

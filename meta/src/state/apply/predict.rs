@@ -299,8 +299,8 @@ fn record(
     Ok(Applied::Id(id))
 }
 
-/// The decision that an overfull history drops. Every attach can cause a decision for proximity, so those displace the
-/// others only up to half of the history. Below feature level 4 there are none, and the oldest decision goes.
+/// The decision to drop from an overfull history. Every attach can cause a proximity decision, so if those fill more
+/// than half of the history, one of them is dropped. Otherwise the oldest decision is dropped.
 fn surplus_decision(state: &ClusterState) -> Option<u64> {
     let decisions = &state.predict.decisions;
     if decisions.len() <= DECISIONS_MAX {

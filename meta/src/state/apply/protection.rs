@@ -170,7 +170,7 @@ fn set(step: &mut Step<'_>, name: &str, settings: &PolicySettings, revision: u64
     Ok(Applied::Done)
 }
 
-/// Assignments remain, so that a storage class's volumes are covered again if the policy is recreated.
+/// Deletes a policy. Volumes stay assigned to its name, so that a storage class's volumes are covered again if it is recreated.
 fn delete(step: &mut Step<'_>, name: &str) -> Outcome {
     let id = step.state.policy_named(name)?.id;
     step.state.policies.protection.rows.remove(&name.to_owned());

@@ -59,7 +59,7 @@ pub(crate) fn begin(state: &mut ClusterState, servers: u32, numbers_from: u64) {
     state.index.requests.clear();
     state.index.fencing.clear();
     state.index.attached.clear();
-    // Any writer may have had a volume since the backup.
+    // Reset tenures and handovers, because another writer may have attached any volume since the backup.
     let continued: Vec<_> = state
         .volumes
         .iter()

@@ -53,7 +53,7 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
     };
     step.state.index.stores.insert(args.store.clone(), id);
     step.state.servers.insert(id, row);
-    // This precedes the new epoch of the server's primaries, whose activation ends the doubt.
+    // Mark the replicas that may have lost writes before raising the epochs, because activating a new epoch clears the mark.
     if before.as_ref().is_some_and(|server| server.run != args.run) && !restoring {
         recovery::doubt_restarted(step, id, args.is_unverified);
     }

@@ -13,7 +13,7 @@ use crate::state::{
     outcome::{Applied, Outcome, Rejected},
 };
 
-/// Twice the connections of one gateway, which may have as many interrupted ones.
+/// The most marks per name: one for each connection of a gateway, and as many again for interrupted connections.
 const NAME_MARKS_MAX: usize = 512;
 const MARKS_MAX: usize = 65_536;
 /// Enough for `VOLUME@SNAPSHOT`.
@@ -97,7 +97,7 @@ pub(super) fn invalidate(state: &mut ClusterState, volume: VolumeId) {
 fn forget(state: &mut ClusterState, name: &str, client: &str) -> Outcome {
     let mut marks = state.client_marks(name).to_vec();
     let mut is_found = false;
-    // A current mark locks nobody out, and may protect a running client.
+    // Keep current marks: they lock nobody out, and may protect a running client.
     for mark in &mut marks {
         if mark.client == client && state.client_state(name, mark) != ClientState::Current {
             mark.stage = Stage::Forgotten;

@@ -134,14 +134,14 @@ fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Job
     Ok(applied)
 }
 
-/// The volume is complete, so it is kept even if it cannot have its name.
+/// Gives an imported volume its final name. The volume is complete, so it is kept even if the rename fails.
 fn finish_import(step: &mut Step<'_>, session: SessionId) -> Outcome {
     let volume = attachments::volume_of(step.state, session)?;
     if let Ok((_, JobRow { task: Task::Import { name, .. }, .. })) = of_session(step.state, session)
     {
         let name = name.clone();
         let current = step.state.volume_name(volume).to_owned();
-        // Until it is removed, the job holds the volume's part of the quotas of `name`.
+        // Rename before removing the job, because the job reserves the volume's space in the quotas that cover `name`.
         drop(volumes::rename(step, &current, &name));
         step.state.jobs.rows.remove(&volume);
     }

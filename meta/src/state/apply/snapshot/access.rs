@@ -159,7 +159,7 @@ pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome
     if !step.state.snapshots.clones.contains(&volume) {
         return Ok(Applied::Unchanged);
     }
-    // A snapshot inherits all of each segment that was placed after it, so it would lose data.
+    // A snapshot reads from the parent every segment that was placed after the snapshot, so it would lose that data.
     if step.state.snapshots.of(volume).next().is_some() {
         return Err(Rejected::conflict("a clone with snapshots cannot be flattened"));
     }

@@ -29,10 +29,10 @@ use crate::state::{
 
 /// Snapshots of admins and schedules per volume.
 const SNAPSHOTS_MAX: usize = 256;
-/// Snapshots of programs per volume. They are counted apart, so that a program cannot use up the others. A segment's
-/// version table has room for somewhat more than both.
+/// The most snapshots per volume that programs may own. They are counted separately, so that a program cannot use up
+/// `SNAPSHOTS_MAX`. A segment's version table has room for somewhat more than both limits together.
 const OWNED_MAX: usize = 32;
-/// Names that the cluster generates. A program that took one first would make a schedule or a rollback fail.
+/// Prefixes of generated snapshot names. If a program took such a name first, a schedule or a rollback would fail.
 const RESERVED_PREFIXES: [&str; 3] = ["auto-", "before-rollback-", "recovered-"];
 /// Deleted snapshots per segment whose space is not yet free.
 const DELETED_MAX: usize = 1_024;
@@ -348,7 +348,7 @@ pub(super) fn check_no_clones_of(state: &ClusterState, volume: &VolumeRow) -> Re
 fn set_schedule(step: &mut Step<'_>, name: &str, schedule: Option<Schedule>) -> Outcome {
     let volume = volumes::named(step.state, name)?;
     let detail = if let Some(schedule @ Schedule { every_ms, keep }) = schedule {
-        // Retention runs after the new snapshot exists, which needs one spare.
+        // Old snapshots are deleted only after the new one exists, so `keep` must leave room for one more.
         if every_ms < INTERVAL_MS_MIN || !(1..SNAPSHOTS_MAX).contains(&(keep as usize)) {
             let most = SNAPSHOTS_MAX - 1;
             return Err(Rejected::invalid(format!(
