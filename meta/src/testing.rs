@@ -16,7 +16,7 @@ use crate::state::{
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// An active record whose replicas have the ids of their servers; the first leads.
+/// An active record whose replicas have the ids of their servers. The first server has the primary.
 pub(crate) fn record(servers: &[u64]) -> SegmentRecord {
     let members: Vec<_> = servers.iter().map(|&id| member(id)).collect();
     SegmentRecord {
@@ -45,7 +45,8 @@ pub(crate) fn member(id: u64) -> Member {
     Member { replica: ReplicaId(id), server: ServerId(id), fresh: false }
 }
 
-/// A report of an empty log for each absent replica, which serves for both sides of its comparison.
+/// A report of an empty log for each absent replica. Tests use it both for the absent replica and for the primary that
+/// it is compared with.
 pub(crate) fn empty_logs(record: &SegmentRecord) -> Vec<tidewater_proto::rpc::LogReport> {
     let report = |absent: &tidewater_proto::recovery::Absent| tidewater_proto::rpc::LogReport {
         volume: record.segment.volume.0,

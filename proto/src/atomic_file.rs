@@ -10,8 +10,8 @@ use std::{
 /// The name of the temporary file, which a crash may leave beside the target.
 #[derive(Clone, Copy, Debug)]
 pub enum Temporary<'a> {
-    /// The target's name and this suffix. The next replacement removes a leftover, so concurrent writers must not use
-    /// the same suffix.
+    /// The target's name followed by this suffix. Each replacement first removes any file with that name, so concurrent
+    /// writers must not use the same suffix.
     Suffix(&'a str),
     /// A hidden, random name. Writers may run concurrently, but a leftover is never removed.
     Random,

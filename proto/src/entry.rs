@@ -41,8 +41,8 @@ pub enum Change<P> {
         /// The chunks that are inherited, each of them entirely.
         chunks: Box<ChunkSet>,
     },
-    /// Gives a chunk of the snapshot area the contents that a live chunk has at this point of the log. Each replica
-    /// takes them from its own store. The target is allocated even if the source is a hole.
+    /// Copies a live chunk, as of this point in the log, to a chunk of the snapshot area. Each replica copies from its
+    /// own store. The target is allocated even if the source is a hole.
     Copy {
         /// A chunk below the snapshot area, neither coded nor inherited.
         from: u32,

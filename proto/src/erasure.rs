@@ -126,7 +126,7 @@ pub struct Fragment {
     /// Set once the base has been built.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<FragmentHash>,
-    /// The fragment that its server must build to take the place of this one.
+    /// The location of a new fragment that is being built to replace this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replacement: Option<Location>,
     /// The server reported the fragment damaged or missing, or was removed. Intact pieces may still be read.
@@ -156,9 +156,10 @@ impl Fragment {
 pub enum BaseState {
     /// The primary is writing the fragments.
     Building,
-    /// All fragments were durable and verified. The building primary may refer chunks to the base.
+    /// All fragments were durable and verified. The primary that built the base may now replace chunks with references to it.
     Ready,
-    /// No new references are allowed, and the primary thaws the remaining ones.
+    /// No new references are allowed, and the primary thaws the chunks that still refer to the base: it stores them as
+    /// replicas again.
     Draining,
 }
 
@@ -223,7 +224,7 @@ pub struct Coding {
 }
 
 impl Coding {
-    /// Whether the segment has nothing to do with erasure coding.
+    /// Whether the segment has no coding policy, order or base.
     pub fn is_empty(&self) -> bool {
         self.policy.is_none() && self.order.is_none() && self.bases.is_empty()
     }
@@ -276,8 +277,8 @@ pub struct Usage {
     pub references: Vec<(BaseId, u32)>,
     /// Number of data chunks that are stored as replicas, outside the snapshot area.
     pub replicated: u32,
-    /// The primary is building a base or has yet to commit references to it. While this is false, the meta
-    /// leader drains a ready base without references, or the less referenced of two ready bases.
+    /// The primary is building a base or has yet to commit references to it. While this is false, the meta leader
+    /// drains any ready base that has no references. Of two ready bases, it drains the one with fewer references.
     pub busy: bool,
     /// Id of the last [`Order::Encode`] that the primary has finished, or 0.
     pub encoded: u64,
@@ -288,7 +289,7 @@ pub struct Usage {
 pub struct CodingReport {
     /// The segment concerned.
     pub segment: SegmentId,
-    /// The news.
+    /// The event or request that is reported.
     pub kind: Report,
 }
 
@@ -310,7 +311,7 @@ pub enum Report {
         epoch: Epoch,
         /// The chunks in the base. Not empty.
         chunks: ChunkSet,
-        /// By column.
+        /// The hash of each fragment, indexed by column.
         hashes: Vec<FragmentHash>,
     },
     /// The primary has given up a build.

@@ -18,7 +18,7 @@ pub const RELEASE_0_3: u32 = 4;
 pub const RELEASE_0_4: u32 = 5;
 /// The commands, frames and formats that release 0.5.0 adds.
 pub const RELEASE_0_5: u32 = 6;
-/// The oldest level that runs beside this build. A leader raises an older cluster to it.
+/// The oldest level that this build can interoperate with. A leader raises an older cluster to this level.
 pub const OLDEST: u32 = RELEASE_0_4;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = RELEASE_0_5;

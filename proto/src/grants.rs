@@ -22,7 +22,7 @@ const REFRESH_MIN: Duration = Duration::from_millis(50);
 const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
-/// What a certificate needs for a request.
+/// The kind of volume grant that a request requires of the caller's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Right {
@@ -108,14 +108,14 @@ fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId, right
         .is_ok()
 }
 
-/// Counts the requests for the names.
+/// Counts the requests to the meta nodes that refresh the volume names.
 #[derive(Clone, Copy, Default)]
 struct Rounds {
     begun: u64,
     ended: u64,
 }
 
-/// A process's view of the names and parents of the volumes. Clones share it.
+/// A process's view of the names and parents of the volumes. Cloned handles share the same view.
 #[derive(Clone, Default)]
 pub struct VolumeNames {
     known: watch::Sender<rpc::VolumeNames>,
@@ -149,7 +149,7 @@ impl VolumeNames {
         }
     }
 
-    /// Waits, for at most `limit`, for the end of a request that begins after this call.
+    /// Triggers a refresh of the names, and waits up to `limit` for the end of a refresh that began after this call.
     pub async fn refresh(&self, limit: Duration) {
         let mut rounds = self.rounds.subscribe();
         let begun = rounds.borrow().begun;
@@ -212,7 +212,7 @@ impl VolumeNames {
     }
 }
 
-/// The right of one certificate to use one volume. It changes with renames and flattens.
+/// Tracks one certificate's right to use one volume. Renaming or flattening a volume can change that right.
 pub struct Grant {
     identity: Arc<Identity>,
     volume: VolumeId,

@@ -2,11 +2,12 @@
 
 use crate::{ids::RunId, meta_client::MetaError, reason::Reason};
 
-/// The first release took run ids from version 4 UUIDs, so it never set this bit.
+/// The bit that marks a run id as recorded in its data directory. The first release took run ids from version 4 UUIDs,
+/// so it never set this bit.
 const RECORDED: u64 = 1 << 15;
 
-/// A meta node that is more revisions behind a chunkserver than this does not serve it. A restore of the metadata skips
-/// far more.
+/// A meta node does not serve a chunkserver whose revision is ahead of the node's own by more than this. A metadata
+/// restore advances the revision by far more than this.
 pub const REVISION_LAG_MAX: u64 = 1 << 20;
 
 /// Builds the id of a run that records itself in its data directory before it registers.

@@ -17,7 +17,8 @@ use crate::aligned::AlignedBuf;
 const DEPTH: usize = 256;
 /// Number of queued reads that triggers a submission.
 const GROUP: usize = 4;
-/// The longest wait for a lone read. A timer that expires before the kernel's next tick would cost more to set.
+/// The longest blocking wait for the only read in flight. A shorter timer could expire before the kernel's next tick,
+/// and would cost more to set.
 const LONE_WAIT: types::Timespec = types::Timespec::new().nsec(10_000_000);
 
 /// A read ring that must be created, used and dropped on one thread.

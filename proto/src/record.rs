@@ -75,7 +75,7 @@ pub struct SegmentRecord {
     /// The segment's erasure-coding policy and bases.
     #[serde(default, skip_serializing_if = "Coding::is_empty")]
     pub coding: Coding,
-    /// The state of recoveries from one member.
+    /// The state of recoveries in which the replica set continued from a single member.
     #[serde(default, skip_serializing_if = "Recovery::is_empty")]
     pub recovery: Recovery,
 }
@@ -120,7 +120,8 @@ impl SegmentRecord {
         self.active == Some(SALVAGED)
     }
 
-    /// Returns whether the set continues from one member, and refuses requests until a learner has been promoted.
+    /// Returns whether the replica set is recovering from a single member, and refuses requests until a learner has
+    /// been promoted.
     pub fn is_recovering(&self) -> bool {
         self.recovery.holds_requests
     }
@@ -140,7 +141,7 @@ impl SegmentRecord {
         self.active.is_some_and(|(epoch, _)| epoch == self.epoch)
     }
 
-    /// A server that is down and blocks I/O, because the members that are up are fewer than the floor.
+    /// If fewer than `floor` members are up, which blocks I/O, returns the server of a member that is down.
     pub fn awaited(&self, is_down: impl Fn(ServerId) -> bool) -> Option<ServerId> {
         let mut servers = self.members.iter().map(|member| member.server);
         let up = servers.clone().filter(|&server| !is_down(server)).count();
@@ -262,8 +263,8 @@ pub enum SetChange {
         #[serde(default)]
         damaged: bool,
     },
-    /// Continue from one current member, which refuses requests until the set is back at its floor. The other members
-    /// become absent replicas. Raises the epoch.
+    /// Recover from one member that holds every acknowledged write. It refuses requests until the set has `floor`
+    /// members again. The other members become absent replicas. Raises the epoch.
     Recover {
         /// The member that leads from now on.
         keep: ReplicaId,

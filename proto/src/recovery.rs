@@ -12,7 +12,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Recovery {
-    /// The primary refuses every request until the set is back at its floor (INV-FLOOR).
+    /// The primary refuses every request until the replica set again has at least `floor` members (INV-FLOOR).
     pub holds_requests: bool,
     /// The former members that a recovery left out. They neither rejoin nor are deleted while they are listed.
     pub absent: Vec<Absent>,
@@ -20,12 +20,12 @@ pub struct Recovery {
     pub unproven: Vec<Unproven>,
 }
 
-/// A former member whose log has not been found to agree with that of the member from which the set recovered.
+/// A former member that a recovery left out. Its log has not been shown to agree with the log of the surviving member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absent {
     /// The replica that was left out.
     pub replica: ReplicaId,
-    /// The first epoch without it.
+    /// The first epoch in which the replica was no longer a member.
     pub epoch: Epoch,
     /// The end of the surviving log before `epoch`, once the primary has reported it.
     pub surviving: Option<Sequence>,
@@ -38,7 +38,7 @@ pub struct Absent {
 pub struct Unproven {
     /// The member.
     pub replica: ReplicaId,
-    /// The epoch in which the doubt arose. It ends when a later epoch is active.
+    /// The epoch in which the member became unproven. The member is trusted again once a later epoch is active.
     pub epoch: Epoch,
 }
 

@@ -11,14 +11,15 @@ use crate::{geometry::BLOCK_BYTES, ids::VolumeId, rpc};
 pub const LIVE: u64 = 0;
 /// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
 pub const UNPLACED: u64 = 1;
-/// Like [`USAGE`], but the counts are of blocks.
+/// Like [`USAGE`], but counts blocks instead of chunks.
 pub const BLOCK_USAGE: u64 = u64::MAX - 3;
-/// As the base of a map, marks the blocks that are inherited. A map of the live volume also grants the
-/// [`INHERITED_LEASE`].
+/// A pseudo-snapshot to compare with in a `MapSnapshot` request. The reply then marks the inherited blocks. Such a
+/// request for the live volume also grants the [`INHERITED_LEASE`].
 pub const INHERITED: u64 = u64::MAX - 2;
-/// How long, after a request for a map against [`INHERITED`], no attachment with a newer token becomes ready.
+/// For this long after a `MapSnapshot` request against [`INHERITED`], no attachment with a newer token becomes ready.
 pub const INHERITED_LEASE: Duration = Duration::from_millis(250);
-/// Stands for a clone's parent as the base of a map, which then marks the chunks that are no longer inherited.
+/// Stands for a clone's parent as the snapshot to compare with in a `MapSnapshot` request. The reply then marks the
+/// chunks that are no longer inherited.
 pub const PARENT: u64 = u64::MAX - 1;
 /// A pseudo-snapshot whose first block holds the segment's [`Usage`].
 pub const USAGE: u64 = u64::MAX;
@@ -114,7 +115,7 @@ pub enum Origin {
     Flattened,
 }
 
-/// The id under which `segment` knows `snapshot`, or the live volume for `None`.
+/// The snapshot id to use in a request to `segment`: [`LIVE`] for `None`, and [`UNPLACED`] if the snapshot lacks the segment.
 pub fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
     let Some(snapshot) = snapshot else { return LIVE };
     let (ranges, _) = snapshot.segment_ranges.as_chunks::<2>();
@@ -185,7 +186,7 @@ impl From<&rpc::SegmentSnapshots> for SnapshotSet {
 }
 
 impl From<&rpc::Snapshot> for rpc::DeleteSnapshotRequest {
-    /// Deletes exactly this snapshot, even if its name passes to another.
+    /// Builds a request that deletes exactly this snapshot, even if its name passes to another snapshot.
     fn from(snapshot: &rpc::Snapshot) -> Self {
         Self {
             volume: snapshot.volume.clone(),

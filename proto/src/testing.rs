@@ -33,7 +33,8 @@ pub fn skip_on_this_kernel(why: &str) {
 
 /// Whether the kernel is at least Linux `major.minor`. Otherwise reports that the calling test is skipped.
 ///
-/// A test asks the kernel and not the product, because a fault in the product's own detection must fail the test.
+/// This queries the kernel instead of using Tidewater's own feature detection, so that a bug in that detection fails
+/// the test instead of skipping it.
 pub fn has_linux(major: u8, minor: u8, feature: &str) -> bool {
     let running = KernelVersion::current().expect("the kernel reports its version");
     let is_recent = running >= KernelVersion::new(major, minor, 0);

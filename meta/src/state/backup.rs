@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The last backups of each volume, and the schedules and intervals that make them expected. Table tags 110 to 114 are
-//! reserved for them.
+//! The last backups of each volume, and the schedules and intervals that determine when the next backup is expected.
+//! Table tags 110 to 114 are reserved for them.
 
 use std::collections::BTreeMap;
 
@@ -23,10 +23,10 @@ tables! {
 pub(crate) struct BackupRow {
     pub(crate) last: Option<LastBackup>,
     pub(crate) expected: Option<Expectation>,
-    /// By location. Empty unless backups are expected.
+    /// The last backup in each repository, keyed by the repository's location. Empty unless backups are expected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) repositories: BTreeMap<String, Stored>,
-    /// An operator has cleared the expectation although a schedule covers the volume.
+    /// An operator has declared that no backups are expected, although a schedule covers the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_exempt: bool,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Coverage {
     pub(crate) prefix: String,
     /// The volumes are standbys that follow the repository.
     pub(crate) follows: bool,
-    /// `None` for an admin.
+    /// The program that runs the schedule, or `None` if an admin runs it.
     pub(crate) program: Option<Grantee>,
 }
 
@@ -77,11 +77,11 @@ impl Coverage {
     }
 }
 
-/// Has an interval, problems or both.
+/// A schedule's stored state. A row always has an expected interval, problems or both.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScheduleRow {
     pub(crate) coverage: Coverage,
-    /// `None` if only single updates have reported.
+    /// The schedule's interval. `None` if all reports came from one-off updates.
     pub(crate) expected: Option<Expectation>,
     pub(crate) problems: Vec<RecordedProblem>,
 }
@@ -98,7 +98,7 @@ pub(crate) struct Problem {
 pub(crate) struct RecordedProblem {
     pub(crate) problem: Problem,
     pub(crate) since_ms: u64,
-    /// The problem applies for as long as [`ClusterState::binding`] returns this.
+    /// The result of [`ClusterState::binding`] when the problem was recorded. The problem is obsolete once that result changes.
     pub(crate) binding: String,
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct LastBackup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expectation {
     pub(crate) every_ms: u64,
-    /// When backups were first expected. Changing the interval keeps it.
+    /// When backups were first expected. Changing `every_ms` does not reset this time.
     pub(crate) since_ms: u64,
 }
 
@@ -141,14 +141,15 @@ pub(crate) enum Op {
         volume: String,
         every_ms: Option<u64>,
     },
-    /// Like `Record`, and also for the repository at `location`. The time of finishing is ignored.
+    /// Like `Record`, and also records the backup under the repository at `location`. Ignores `stored.last.finished_ms`.
     RecordIn {
         volume: VolumeId,
         location: String,
         stored: Stored,
     },
     Report(Box<Report>),
-    /// A program forgets only its own schedules, and the backups of its granted volumes.
+    /// Forgets the schedules and backups of the repository at `location`. If `program` is set, forgets only that
+    /// program's schedules and the backups of its granted volumes.
     Forget {
         location: String,
         program: Option<Grantee>,
@@ -156,7 +157,8 @@ pub(crate) enum Op {
 }
 
 impl ClusterState {
-    /// The schedules that back up, or with `follows` update, the volume called `name`, each with its interval.
+    /// The schedules that back up the volume called `name`, each with its interval. With `follows`, returns the
+    /// schedules that update the volume as a standby instead.
     pub(crate) fn schedules_of<'a>(
         &'a self,
         name: &'a str,
@@ -167,8 +169,9 @@ impl ClusterState {
             .filter_map(|row| Some((&row.coverage, row.expected?)))
     }
 
-    /// Describes what the name in `problem` stands for: a volume, its source, and whether it has been promoted. A
-    /// problem that only holds a standby back is also bound to the backup that it holds.
+    /// Returns a fingerprint of the volume that `problem` names: its id and, for a standby, its source and whether it
+    /// has been promoted. If the problem only delays a standby's update, the fingerprint also includes the standby's
+    /// current snapshot.
     pub(crate) fn binding(&self, problem: &Problem) -> String {
         let Some(&id) = self.index.names.get(&problem.volume) else { return String::new() };
         self.policies.standbys.rows.get(&id).map_or_else(

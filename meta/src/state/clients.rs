@@ -1,7 +1,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The clients of gateways (INV-CONTINUITY). Table tags 160 to 164 are reserved for them.
 //!
-//! A client reconnects to a name, so its marks are keyed by that name, and outlast the volume.
+//! A *mark* records which volume contents a client's connection has cached. A client reconnects by volume name, so
+//! marks are keyed by that name and outlast the volume.
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::VolumeId, rpc::ClientState};
@@ -31,10 +32,10 @@ pub(crate) struct Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Stage {
-    /// The mark is valid for as long as the volume has the contents that it names.
+    /// The mark is valid for as long as the volume has the contents that the client has cached.
     Recorded,
     Stale,
-    /// Kept until its gateway has dropped its own copy, which it would otherwise store again.
+    /// The mark is kept until its gateway has dropped its own copy. Otherwise the gateway would store the mark again.
     Forgotten,
 }
 
@@ -50,13 +51,13 @@ pub(crate) enum Op {
 pub(crate) struct Update {
     pub(crate) volume: String,
     pub(crate) marks: Vec<Mark>,
-    /// The marks of other gateways that `marks` take over.
+    /// The ids of other gateways' marks that the new `marks` replace.
     pub(crate) replaced: Vec<u64>,
     pub(crate) removed: Vec<u64>,
 }
 
 impl Update {
-    /// The marks that result from `stored`, without regard to the limits.
+    /// Returns the marks that result from applying this update to `stored`. Does not check any limit.
     pub(crate) fn applied_to(&self, stored: &[Mark]) -> Vec<Mark> {
         let mut marks = stored.to_vec();
         marks.retain(|mark| !self.removed.contains(&mark.id));

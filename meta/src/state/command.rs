@@ -93,7 +93,7 @@ pub(crate) enum Command {
     },
     AttributeAttachment {
         session: SessionId,
-        /// A program and its instance, or `None` for the holder's own.
+        /// The program and instance to attribute the attachment to, or `None` for those that attached.
         to: Option<(String, String)>,
     },
     ExpireAttachments {
@@ -117,7 +117,7 @@ pub(crate) enum Command {
         server: ServerId,
         reports: Vec<Active>,
     },
-    /// Log positions for the comparison of absent replicas.
+    /// Reports log positions, which show whether a replica that a recovery left out has diverged from its replica set.
     ReportLogs {
         server: ServerId,
         reports: Vec<super::apply::recovery::LogReport>,
@@ -141,7 +141,7 @@ pub(crate) enum Command {
     PublishRevocations(Publish),
     Certificates(super::certificates::Op),
     Clients(super::clients::Op),
-    /// Adds only an event.
+    /// Adds an event to the audit trail, and changes nothing else.
     RecordConsoleAction {
         actor: String,
         subject: String,
@@ -255,14 +255,15 @@ pub(crate) struct Attach {
     pub(crate) terms: Terms,
 }
 
-/// The parts of an attach that need feature level 3.
+/// Additional options of an [`Attach`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Terms {
     pub(crate) process: Option<Box<Process>>,
     /// If set, `take_over_own` applies only to these sessions, whose processes the leader has found to be gone.
     pub(crate) replaces: Option<Vec<SessionId>>,
     pub(crate) excludes_writers: bool,
-    /// The tenure that an exclusive writer continues, if the volume still has it.
+    /// The tenure (see `VolumeRow::tenure`) that an exclusive writer asks to continue. Applies only if it is still the
+    /// volume's tenure.
     pub(crate) tenure: Option<u64>,
     /// Other holders that may be replaced, because the leader has found them silent.
     #[serde(default)]
@@ -341,8 +342,8 @@ pub(crate) struct ReportCopies {
     pub(crate) copies: Vec<CopyReport>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) fragments: Vec<FragmentDescription>,
-    /// The key slots that the server has stored. They are accepted at any feature level, because a backup may be
-    /// older than they are.
+    /// The key slots that the server has stored. They are accepted at any feature level, because the restored backup
+    /// may predate the level that introduced key slots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) keys: Vec<rpc::VolumeKeys>,
     /// Whether the server's file of key slots is intact, if this part reports on that file.

@@ -11,7 +11,7 @@ use super::{
     rows::{ServerRow, Topology},
 };
 
-/// When counting hosts, dead servers are included; draining and unlabelled ones are not.
+/// Whether the servers span more than one host. Dead servers count, but draining and unlabelled servers do not.
 pub(crate) fn has_several_hosts(state: &ClusterState) -> bool {
     let staying = state.servers.iter().filter(|(_, row)| !row.draining);
     let hosts = staying.map(|(_, row)| &row.topology.host);
@@ -20,7 +20,7 @@ pub(crate) fn has_several_hosts(state: &ClusterState) -> bool {
     hosts.any(|host| Some(host) != first)
 }
 
-/// The hosts of `servers`. As in placement, a server without a host label shares its host with no other.
+/// Counts the distinct hosts of `servers`. As in placement, each server without a host label counts as a separate host.
 pub(crate) fn count_hosts<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> usize {
     let mut seen = BTreeSet::new();
     servers.filter(|&row| row.topology.host.is_empty() || seen.insert(&row.topology.host)).count()
@@ -30,7 +30,7 @@ pub(crate) fn zone(topology: &Topology) -> (&str, &str) {
     (&topology.region, &topology.zone)
 }
 
-/// The region, zone and rack. A prefix identifies a failure domain.
+/// The region, zone and rack, widest first. Each prefix of this array identifies a failure domain.
 pub(crate) fn path(topology: &Topology) -> [&str; 3] {
     [&topology.region, &topology.zone, &topology.rack]
 }

@@ -49,19 +49,20 @@ pub(crate) enum Op {
     Segment { segment: SegmentId, change: Change },
 }
 
-/// A change of one segment's coding. Each names the state that its proposer saw, and is rejected if that is stale.
+/// A change of one segment's coding. Each change includes the state that its proposer saw, and is rejected if that
+/// state is stale.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Change {
     /// Starts a base with one fragment on each of `servers`.
     Begin { revision: Revision, servers: Vec<ServerId> },
-    /// Makes a base ready.
+    /// Marks a base as `Ready`, and records its chunks and the hashes of its fragments.
     Built { base: BaseId, epoch: Epoch, chunks: Box<ChunkSet>, hashes: Vec<FragmentHash> },
     /// Forbids new references to a base that is still in the state `from`.
     Drain { base: BaseId, from: BaseState, reason: String },
     /// Removes a draining base, in which the primary of `epoch` found no references.
     Retire { base: BaseId, epoch: Epoch },
-    /// Ends the order to encode with this id.
+    /// Marks the encode order with this id as finished.
     Encoded { id: u64 },
     /// Marks a fragment as damaged, or gives up a replacement.
     Damaged { base: BaseId, fragment: ReplicaId },
@@ -69,9 +70,10 @@ pub(crate) enum Change {
     Replace { base: BaseId, column: usize, old: ReplicaId, to: ServerId, reason: String },
     /// Puts a finished replacement in the place of `old`.
     Swap { base: BaseId, old: ReplicaId, new: ReplicaId },
-    /// Thaws the segment ahead of a forecast peak, and starts no base until it is released.
+    /// Thaws the segment (converts its coded chunks back to replicas) ahead of a forecast load peak. No new base starts
+    /// until this hold is released.
     Hold { until_ms: u64 },
-    /// Ends the hold that lasts until this time.
+    /// Ends the segment's `Hold` if it has this `until_ms`.
     Release { until_ms: u64 },
 }
 
@@ -91,7 +93,7 @@ impl Tables {
         Coding { policy: self.policies.get(&volume).copied(), ..Coding::default() }
     }
 
-    /// The holds on the segments of `volume`.
+    /// The segments of `volume` that the planner keeps thawed, each with the Unix time in milliseconds at which its hold ends.
     pub(crate) fn holds_of(&self, volume: VolumeId) -> impl Iterator<Item = (SegmentId, u64)> {
         let at = |index| SegmentId { volume, index };
         self.holds.range(at(0)..=at(u32::MAX)).map(|(&segment, &until_ms)| (segment, until_ms))

@@ -59,7 +59,7 @@ impl Default for FailoverPolicy {
     }
 }
 
-/// One lifetime of an agent.
+/// One run of an agent process, from its start to its exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Agent {
     pub(crate) instance: String,
@@ -85,7 +85,8 @@ pub(crate) struct Supervised {
     pub(crate) holder: Option<Agent>,
     /// The holder's attachments, in the order of `volumes`.
     pub(crate) sessions: Vec<SessionId>,
-    /// No gate of a generation before the holder's can have a lease. Without a holder, no gate at all can.
+    /// True if no gate of an earlier generation than the holder's can still have a lease. Without a holder, true if no
+    /// gate at all can have a lease.
     pub(crate) predecessors_closed: bool,
     /// Target instance of the switchover in progress.
     pub(crate) successor: Option<String>,
@@ -129,7 +130,7 @@ pub(crate) enum Op {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Transition {
-    /// Gives all volumes to `agent`. `automatic` counts against the failover limit.
+    /// Attaches all the program's volumes for `agent`. An `automatic` promotion counts against the failover limit.
     Promote {
         agent: Agent,
         automatic: bool,
@@ -152,8 +153,7 @@ pub(crate) enum Transition {
 }
 
 impl AttachmentRow {
-    /// Whether an agent holds this attachment only to probe the storage. It says nothing about the location of
-    /// the program.
+    /// Whether an agent holds this attachment only to probe the storage. Such an attachment does not show where the program runs.
     pub(crate) fn is_probe(&self) -> bool {
         self.mode == AttachMode::ReadOnly && self.holder.instance.ends_with(PROBE_SUFFIX)
     }

@@ -19,7 +19,7 @@ pub(crate) fn snapshot_name(session: SessionId) -> String {
 const SNAPSHOT_PREFIX: &str = "before-handover-";
 
 impl SnapshotRow {
-    /// A name alone could be that of an operator's snapshot, whose request id is random.
+    /// Whether a handover created this snapshot. Also checks the request id, because an operator's snapshot may have such a name.
     pub(crate) fn precedes_handover(&self) -> bool {
         self.name.starts_with(SNAPSHOT_PREFIX)
             && self.name == snapshot_name(SessionId(self.request))
@@ -46,7 +46,7 @@ pub(crate) enum Stage {
     Outgoing,
     /// The destination is waiting to write.
     Claimed,
-    /// The source's client was still running at the claim, so the lock moves only when the source detaches.
+    /// The source declined the claim because its client was still running. The lock moves only when the source detaches.
     Declined,
 }
 
@@ -78,7 +78,7 @@ pub(crate) enum Op {
     Yield {
         session: SessionId,
     },
-    /// The destination is about to write without a snapshot, so an unfinished one must not complete.
+    /// Aborts the unfinished handover snapshot, because the destination is about to write without waiting for it.
     SkipSnapshot {
         session: SessionId,
         cause: String,
@@ -109,8 +109,8 @@ impl VolumeRow {
         handover.map_or(self.tenure, |handover| handover.tenure)
     }
 
-    /// Whether `args` comes from a restarted gateway that has `row`'s role in a handover. Only the tenure shows that it
-    /// remembers its clients.
+    /// Whether `args` comes from the restarted gateway that held `row` during a handover. The tenure must match,
+    /// because that is the only evidence that the gateway still remembers its clients.
     pub(crate) fn is_continued(&self, row: &AttachmentRow, args: &Attach) -> bool {
         self.handover.is_some()
             && [row.mode, args.mode] == [AttachMode::Exclusive; 2]

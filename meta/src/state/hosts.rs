@@ -76,7 +76,7 @@ pub(crate) enum Op {
     },
 }
 
-/// Whether the set serves requests without the replica on `server`, and so has every write that this replica has
+/// Whether the replica on `server` is stale: the replica set serves requests without it, and has every write that it
 /// acknowledged.
 pub(crate) fn is_stale_on(record: &SegmentRecord, server: ServerId) -> bool {
     record.former.iter().any(|former| former.server == server)
@@ -104,7 +104,7 @@ impl ClusterState {
         self.hosts.meta_nodes.get(&id).map(String::as_str)
     }
 
-    /// The host label of the chunkservers at the IP address of `address`, if they all have the same.
+    /// The host label of the chunkservers at the IP address of `address`, or `None` unless they all have the same label.
     pub(crate) fn host_at(&self, address: &str) -> Option<&str> {
         let ip = address.parse::<SocketAddr>().ok()?.ip();
         let local = self.servers.values().filter(|row| row.address.control.ip() == ip);
@@ -113,7 +113,7 @@ impl ClusterState {
         labels.all(|label| label == first).then_some(first)
     }
 
-    /// Whether a chunkserver, a meta node or an unfinished removal has this name.
+    /// Whether a chunkserver, a meta node or an unfinished host removal refers to the host `name`.
     pub(crate) fn has_host(&self, name: &str) -> bool {
         self.servers.values().any(|row| row.topology.host == name)
             || self.hosts.meta_nodes.values().any(|host| host == name)
@@ -135,7 +135,7 @@ impl ClusterState {
         rows.any(|row| row.purpose == Purpose::Removal && row.servers.contains(&server))
     }
 
-    /// The advice for a drain that lacks a destination.
+    /// The advice to show an operator when no other server can take the replicas of the draining `server`.
     pub(crate) fn drain_remedy(&self, server: ServerId) -> String {
         if self.is_being_removed(server) {
             return "add a host".to_owned();

@@ -112,8 +112,9 @@ impl Tables {
         row.session.filter(|_| is_wanted).map(|session| format!("before-rollback-{}", session.0))
     }
 
-    /// The target of a rollback that restored metadata found in progress, and that may or may not have finished since.
-    /// Its row is that of a preparation without a session, so it holds no lock, and cancelling it changes no data.
+    /// The target snapshot of a rollback that was in progress when the restored metadata was backed up. The rollback
+    /// may have finished since. Its row is a `PrepareRollback` without a session, so it holds no lock, and cancelling
+    /// it changes no data.
     pub(crate) fn unverified_rollback(&self, volume: VolumeId) -> Option<u64> {
         match self.rows.get(&volume)? {
             JobRow { task: Task::PrepareRollback { snapshot, .. }, session: None, .. } => {
@@ -136,7 +137,8 @@ impl Tables {
 }
 
 impl ClusterState {
-    /// Whether the job's client has detached. A rollback that has written stays, so that it can be resumed or undone.
+    /// Whether the job's client has detached. Always false for a rollback that has locked the volume, so that it can be
+    /// resumed or undone.
     pub(crate) fn is_abandoned(&self, row: &JobRow) -> bool {
         !matches!(row.task, Task::Rollback { .. })
             && row.session.is_some_and(|session| !self.attachments.contains(&session))

@@ -1,11 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Join tokens. Table tags 120 to 124 are reserved for them.
 //!
-//! Rows hold only hashes of what a machine presents, and a directory that the cluster cannot decrypt. Like a
-//! certificate's, a token's lifetime is measured on the wall clock, here that of the leader.
+//! Rows hold only hashes of the secrets that a joining machine presents, and a sealed TLS directory that the cluster
+//! cannot decrypt. A token's lifetime is measured on the leader's wall clock.
 //!
-//! A host token has no directory. Each machine that claims it gets a row of its own, called an enrolment, which then
-//! passes through the same stages as a single-use token.
+//! A host token has no sealed directory. Each machine that claims a host token gets a row of its own, called an
+//! enrolment, which then passes through the same stages as a single-use token.
 
 use std::ops::RangeInclusive;
 
@@ -36,7 +36,7 @@ tables! {
 /// A SHA-256 hash.
 pub(crate) type Digest = [u8; 32];
 
-/// What the administrator supplies.
+/// The fields that the administrator supplies when creating a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Invitation {
     pub(crate) name: String,
@@ -44,7 +44,7 @@ pub(crate) struct Invitation {
     pub(crate) serial: String,
     pub(crate) adds_meta_node: bool,
     pub(crate) verifier: Digest,
-    /// Empty once the token has ended.
+    /// The encrypted TLS directory for the joining machine. Empty once the token has ended.
     pub(crate) sealed: String,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct HostTerms {
     pub(crate) rejoins: bool,
 }
 
-/// The key of the row of the machine with this claim.
+/// The key of the enrolment row for the machine that presented `claim` for the host token `token`.
 pub(crate) fn enrolment_id(token: &str, claim: &Digest) -> String {
     format!("{token}-{}", hex::encode(&claim[..6]))
 }
@@ -87,7 +87,7 @@ impl Stage {
 /// The machine that claimed a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claimant {
-    /// The hash of its random claim.
+    /// The hash of the random value (the claim) that the machine presented.
     pub(crate) digest: Digest,
     /// Its IP address, for the audit trail.
     pub(crate) from: String,
@@ -97,7 +97,7 @@ pub(crate) struct Claimant {
 pub(crate) struct TokenRow {
     pub(crate) invitation: Invitation,
     pub(crate) stage: Stage,
-    /// The end of the time for a claim.
+    /// The Unix time until which a machine may claim the token.
     pub(crate) expires_ms: u64,
     /// When an open token expires, or an ended one is forgotten.
     pub(crate) due_ms: u64,
@@ -105,7 +105,7 @@ pub(crate) struct TokenRow {
     pub(crate) meta_id: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hosts: Option<HostTerms>,
-    /// The host token of an enrolment.
+    /// For an enrolment, the id of the host token that the machine claimed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parent: Option<String>,
 }
@@ -147,7 +147,8 @@ pub(crate) enum Op {
         invitation: Box<Invitation>,
         ttl_ms: u64,
     },
-    /// Proposed only for a request that has proved that it holds the token.
+    /// Binds a token to the machine that claims it. The leader proposes this only after the machine has proved that it
+    /// holds the token.
     Claim {
         id: String,
         claimant: Claimant,

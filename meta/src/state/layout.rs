@@ -53,19 +53,20 @@ impl ClusterState {
         self.witnesses().any(|witness| witness == node)
     }
 
-    /// The replicas of a volume that is created without a number.
+    /// The replication factor of a volume whose creator does not specify one.
     pub(crate) fn default_replicas(&self) -> u8 {
         if let Some(&chosen) = self.policies.layout.default_replicas.get(&Single) {
             return chosen;
         }
-        // Only a witness shows that two hosts are intended. Without one, the third host may be about to join.
+        // Default to two replicas only if a witness shows that a two-host cluster is intended. Without a witness, a
+        // third host may be about to join.
         let staying = self.servers.values().filter(|row| !row.draining);
         if self.has_witness() && count_hosts(staying) < 3 { 2 } else { 3 }
     }
 
-    /// Whether the leadership must stay away from the witnesses for now.
+    /// Whether an operator recently chose a leader that is not a witness, which suspends the preference for a witness as leader.
     pub(crate) fn is_leader_pinned(&self, wall_ms: u64) -> bool {
-        // The time is that of an earlier leader, whose clock may have been far ahead.
+        // Use the absolute difference, because an earlier leader whose clock was far ahead may have recorded this time.
         let pinned_ms = self.policies.layout.leader_pinned_ms.get(&Single);
         pinned_ms.is_some_and(|pinned_ms| pinned_ms.abs_diff(wall_ms) < LEADER_PIN_MS)
     }

@@ -13,15 +13,15 @@ tables! {
     rows: VolumeId => Limits = 140,
 }
 
-/// At least one field of a stored row is set.
+/// One volume's settings. A stored row has at least one setting set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Limits(rpc::VolumeLimits);
 
 impl Serialize for Limits {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // A row must have the same bytes in every release that can write it. So the first settings are stored even if
-        // they are unset, and later ones only if they are set.
+        // A row must have the same bytes in every release that can write it. The settings of feature level 2 are
+        // therefore stored even if unset, and settings added later only if set.
         let fields = Setting::ALL.iter().filter_map(|&setting| {
             let value = self.0.get(setting);
             let is_always_stored = setting.definition().level == feature_level::SEGMENT_PLANNING;

@@ -108,7 +108,7 @@ pub(crate) struct Spec {
 pub(crate) struct MigrationRow {
     pub(crate) id: u64,
     pub(crate) spec: Spec,
-    /// The name at the start; the history outlives the volume.
+    /// The volume's name when the migration started. It is stored here because the history outlives the volume.
     pub(crate) volume_name: String,
     pub(crate) home: Home,
     pub(crate) phase: Phase,
@@ -125,7 +125,7 @@ pub(crate) struct MigrationRow {
     /// Estimated bytes to copy, over all new replicas.
     pub(crate) bytes: u64,
     pub(crate) verified_bytes: u64,
-    /// The traffic that filled the verified replicas.
+    /// The traffic of copying data to the verified replicas.
     #[serde(default)]
     pub(crate) traffic: Traffic,
 }
@@ -170,7 +170,7 @@ pub(crate) struct Intent {
     pub(crate) target: Vec<ServerId>,
     /// Space reserved on each incoming server until its replica is a member.
     pub(crate) bytes: u64,
-    /// Verified replicas. A certificate is dropped when its replica leaves the set.
+    /// The new replicas that passed verification. A replica is removed from here when it leaves the replica set.
     pub(crate) certified: BTreeSet<ReplicaId>,
     /// Replicas that failed verification.
     pub(crate) mismatched: BTreeSet<ReplicaId>,
@@ -229,7 +229,7 @@ impl Intent {
     }
 }
 
-/// Whether `server` has a replica before and after a move, and does not become the primary through it.
+/// Whether `server` has a replica both before and after a move, and the move does not promote that replica to primary.
 pub(crate) fn is_kept(source: &[ServerId], target: &[ServerId], server: ServerId) -> bool {
     let gains_primary = target.first() == Some(&server) && source.first() != Some(&server);
     source.contains(&server) && target.contains(&server) && !gains_primary
@@ -274,7 +274,7 @@ pub(crate) enum Op {
     },
     Certify(Certificate),
     Release(Release),
-    /// Lifts a volume's pin.
+    /// Unpins a volume, so that the planner and the balancers may move its replicas again.
     Unpin {
         volume: String,
         actor: String,
@@ -295,7 +295,7 @@ pub(crate) struct Start {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Move {
     pub(crate) index: u32,
-    /// With the primary first.
+    /// The segment's servers after the move, with the primary first.
     pub(crate) target: Vec<ServerId>,
     /// Estimated size of one replica.
     pub(crate) bytes: u64,
@@ -313,7 +313,7 @@ pub(crate) struct Certificate {
     pub(crate) digest: String,
     /// Bytes compared per replica.
     pub(crate) bytes: u64,
-    /// The traffic that filled the matched replicas.
+    /// The traffic of copying data to the matched replicas.
     #[serde(default)]
     pub(crate) traffic: Traffic,
     /// Describes the first mismatch.
@@ -326,7 +326,7 @@ pub(crate) struct Release {
     pub(crate) segment: SegmentId,
     pub(crate) expected_epoch: Epoch,
     pub(crate) remove: Vec<ReplicaId>,
-    /// Also hands the segment back to repair.
+    /// This is the segment's last release, after which repair manages the segment again.
     pub(crate) last: bool,
 }
 

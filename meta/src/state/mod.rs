@@ -322,7 +322,7 @@ impl ClusterState {
         )))
     }
 
-    /// Whether the cluster is of an old release, and its level has yet to be raised to the oldest that this build serves.
+    /// Whether the cluster's feature level is still below [`feature_level::OLDEST`], the oldest level that this build serves.
     pub(crate) fn awaits_raise(&self) -> bool {
         self.cluster().is_some() && self.feature_level() < feature_level::OLDEST
     }

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 pub(crate) type Outcome = Result<Applied, Rejected>;
 
-/// Ends every refusal of a process whose release is too old.
+/// The advice at the end of every error that refuses a process because its release is too old.
 pub(crate) const UPGRADE_REMEDY: &str = "upgrade it to this release; a cluster older than 0.4.0 upgrades with all its processes stopped";
 
 /// The result of an accepted command, with the id of the affected object where needed.

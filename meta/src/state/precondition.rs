@@ -1,13 +1,14 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Preconditions of commands that name their objects. A name may pass to another object, and a volume may be attached,
-//! between a user's confirmation and the command's place in the log.
+//! Preconditions for commands that refer to objects by name. After a user confirms a command and before the command is
+//! applied, the name may pass to another object, or the volume may be attached.
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{ids::VolumeId, reason::Reason, template::former_name};
 
 use super::{ClusterState, outcome::Rejected, rows::Liveness};
 
-/// Each precondition holds if its object does not exist, which the command itself reports.
+/// A condition that must hold when a command is applied. It also holds if its object does not exist, because the
+/// command itself then reports the error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Precondition {
@@ -24,7 +25,7 @@ pub(crate) enum Precondition {
         name: String,
         id: u64,
     },
-    /// The volume has no lasting attachment, and keeps its policies and backup schedules under the name `to`.
+    /// The volume has only probe or expiring attachments, and renaming it to `to` keeps its policies and backup schedules.
     HarmlessRename {
         name: String,
         to: String,
@@ -32,7 +33,7 @@ pub(crate) enum Precondition {
 }
 
 impl Precondition {
-    /// Requires the id that a request has for a volume, unless it is 0.
+    /// Requires that the volume called `name` has the id `id`. Returns `None` if `id` is 0.
     pub(crate) fn volume(name: &str, id: u64) -> Option<Self> {
         (id != 0).then(|| Self::Volume { name: name.to_owned(), id })
     }
@@ -81,7 +82,7 @@ fn check_rename(state: &ClusterState, name: &str, to: &str) -> Result<(), Reject
         return Ok(());
     };
     let mut harms = Vec::new();
-    // An expiring attachment belongs to a command, which does not reconnect by name.
+    // An expiring attachment belongs to a CLI command, which does not reconnect by name.
     let mut holders = state.attachments_of(volume.id);
     if let Some(row) = holders.find(|row| row.liveness != Liveness::Expiring && !row.is_probe()) {
         harms.push(format!(

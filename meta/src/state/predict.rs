@@ -26,7 +26,7 @@ const INTERVAL_DEFAULT_MS: u64 = 300_000;
 /// The planner may hand over this many primaries at once, and after that one per `HANDOVER_REFILL_MS`.
 pub(crate) const HANDOVERS_BURST: u64 = 1_024;
 const HANDOVER_REFILL_MS: u64 = 50;
-/// Copies for other hosts are forgotten after this long without a further one.
+/// A volume's count of relocations is reset after this long without a copy that follows its program to a host.
 const RELOCATIONS_REMEMBERED_MS: u64 = 7 * DAY_MS;
 /// The number of days for which the report has records.
 pub(crate) const DAYS_MAX: u64 = 90;
@@ -107,7 +107,7 @@ pub(crate) struct Totals {
     pub(crate) decisions: u64,
     /// Requests to retrain. Each meta node retrains when it sees the count change.
     pub(crate) retrains: u64,
-    /// The part of the budget in use at `spent_ms`. It drains by one budget per day.
+    /// The part of the byte budget in use at `spent_ms`. It decreases at a rate of `budget_bytes_per_day`.
     pub(crate) spent_bytes: u64,
     pub(crate) spent_ms: u64,
 }
@@ -123,7 +123,7 @@ pub(crate) struct HandoverUse {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Day {
-    /// Times that a server would have been overloaded without the planner's moves, and was not.
+    /// The number of server overloads that the planner's moves prevented.
     pub(crate) prevented: u64,
     pub(crate) prevented_ms: u64,
     /// Time for which servers were overloaded, summed over servers.
@@ -157,7 +157,7 @@ pub(crate) struct Standing {
     pub(crate) acted_ms: Option<u64>,
     /// When a migration was last recorded in shadow mode.
     pub(crate) shadowed_ms: Option<u64>,
-    /// Consecutive moves that did not pay.
+    /// The number of consecutive migrations that failed to deliver their expected benefit. Each one lengthens the cooldown.
     pub(crate) strikes: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) vetoed_ms: Option<u64>,
@@ -171,18 +171,18 @@ pub(crate) struct Standing {
     pub(crate) followed: Option<Followed>,
 }
 
-/// The last copy that brought a volume near to a host.
+/// The last time that the planner copied a volume's data closer to the host of its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Followed {
     /// The hash of the host's name.
     host: u64,
-    /// The number of times that such a copy was for another host than the one before.
+    /// The number of such copies whose host differed from the host of the previous copy.
     relocations: u32,
     at_ms: u64,
 }
 
 impl Standing {
-    /// The number of changes of host that copies would have followed, with one for `host` at `now_ms`.
+    /// The value that [`Followed::relocations`] would have after a copy for `host` at `now_ms`.
     pub(crate) fn relocations(&self, host: &str, now_ms: u64) -> u32 {
         let last =
             self.followed.filter(|last| elapsed_ms(last.at_ms, now_ms) < RELOCATIONS_REMEMBERED_MS);
@@ -214,9 +214,9 @@ named! {
 pub(crate) struct Recommendation {
     pub(crate) volume: VolumeId,
     pub(crate) reason: Reason,
-    /// The servers that give up load, the one that gives up most first.
+    /// The servers that lose load, in descending order of the load lost.
     pub(crate) sources: Vec<ServerId>,
-    /// The servers that take load, the one that takes most first.
+    /// The servers that gain load, in descending order of the load gained.
     pub(crate) targets: Vec<ServerId>,
     pub(crate) bytes: u64,
     /// The evidence as JSON. It contains floats, so `apply` treats it as opaque text.
@@ -224,7 +224,7 @@ pub(crate) struct Recommendation {
     /// In ascending order of segment index. Empty in the whole-volume decisions of feature level 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) moves: Vec<SegmentMove>,
-    /// The host that the moves approach, if the reason is proximity.
+    /// If the reason is proximity, the host that the moves bring the data closer to.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) host: String,
 }
@@ -253,7 +253,7 @@ pub(crate) fn is_same_set(left: &[ServerId], right: &[ServerId]) -> bool {
 pub(crate) struct DecisionRow {
     pub(crate) id: u64,
     pub(crate) recommendation: Recommendation,
-    /// The name at the time of the decision; the history outlives the volume.
+    /// The volume's name at the time of the decision. It is stored here because the history outlives the volume.
     pub(crate) volume_name: String,
     pub(crate) status: Status,
     pub(crate) created_ms: u64,
@@ -289,7 +289,7 @@ pub(crate) enum Op {
         id: u64,
         start: Box<Start>,
     },
-    /// Records a decision that only hands over primaries. In auto mode it also carries it out.
+    /// Records a decision that only hands over primaries. In auto mode, also performs the handovers.
     HandOver {
         recommendation: Recommendation,
     },
@@ -297,13 +297,13 @@ pub(crate) enum Op {
         id: u64,
         actor: String,
     },
-    /// Adds the leader's measurements to the present day.
+    /// Adds the leader's measurements to the current day's record.
     Tally(Day),
     Veto {
         id: u64,
         actor: String,
     },
-    /// Enters the outcome in the ledger. A decision that is still pending expires.
+    /// Records the measured outcome of a decision. A decision that is still pending expires.
     Settle {
         id: u64,
         outcome: String,
@@ -311,8 +311,8 @@ pub(crate) enum Op {
     },
 }
 
-/// The time between two logged times. After a large clock step in either direction, waits end instead of lasting
-/// as long as the step.
+/// The absolute difference between two times from the Raft log. After a large clock step in either direction, a
+/// cooldown therefore ends instead of lasting as long as the step.
 pub(crate) fn elapsed_ms(since_ms: u64, now_ms: u64) -> u64 {
     now_ms.abs_diff(since_ms)
 }
@@ -380,7 +380,7 @@ impl ClusterState {
         HandoverUse { used: HANDOVERS_BURST - self.handovers_left(now_ms) + count, at_ms: now_ms }
     }
 
-    /// Whether a veto within the cooldown keeps the planner away from `volume`.
+    /// Whether a decision about `volume` was vetoed less than one cooldown ago, so that the planner must skip the volume.
     pub(crate) fn is_vetoed(&self, volume: VolumeId, now_ms: u64) -> bool {
         self.is_within_cooldown(self.standing(volume).vetoed_ms, now_ms)
     }
@@ -402,7 +402,7 @@ impl ClusterState {
         self.cooldown_after(volume, self.last_moves().get(&volume).copied(), now_ms)
     }
 
-    /// The same, given the volume's entry in [`Self::last_moves`].
+    /// Like [`Self::cooldown_left_ms`], given the volume's entry in [`Self::last_moves`].
     pub(crate) fn cooldown_after(
         &self,
         volume: VolumeId,
@@ -410,7 +410,7 @@ impl ClusterState {
         now_ms: u64,
     ) -> u64 {
         let base_ms = self.predict_settings().cooldown_ms;
-        // The doubling does not depend on the unit.
+        // `cooldown_seconds` only doubles its argument for each strike, so it also works with milliseconds.
         let cooldown_ms = cooldown_seconds(base_ms, self.standing(volume).strikes);
         let since = self.cooldown_start(volume, moved_ms);
         since.map_or(0, |since| cooldown_ms.saturating_sub(elapsed_ms(since, now_ms)))

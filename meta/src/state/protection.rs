@@ -33,22 +33,23 @@ pub(crate) struct PolicyRow {
     pub(crate) name: String,
     pub(crate) revision: u64,
     pub(crate) settings: PolicySettings,
-    /// When the times last changed. Earlier times cannot have been missed.
+    /// When the policy's schedule last changed. Scheduled times before this do not count as missed.
     pub(crate) timed_ms: u64,
 }
 
-/// Marks a snapshot as a policy's own.
+/// Identifies the policy that created a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) id: u64,
     pub(crate) name: String,
     /// The number of volumes in the cut.
     pub(crate) volumes: u32,
-    /// The first scheduled time before this snapshot that got none.
+    /// The first scheduled time before this snapshot at which no snapshot was taken.
     pub(crate) missed_ms: Option<u64>,
 }
 
-/// What a policy has done for one volume. It outlasts the snapshots, so that a deleted one is not retaken at once.
+/// A policy's snapshot and backup history for one volume. The record outlasts the snapshots, so that the policy does
+/// not immediately replace a deleted snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The id of the last snapshot.
@@ -62,7 +63,7 @@ pub(crate) struct Record {
     pub(crate) unsaved_ms: Option<u64>,
 }
 
-/// See policies.proto for the operations that have a request.
+/// A change to protection policies. policies.proto documents the operations that correspond to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
@@ -116,7 +117,7 @@ impl ClusterState {
         self.policies.protection.records.get(&volume)?.get(&policy)
     }
 
-    /// The finished snapshots of a policy, or with the id 0 those of the volume's own schedule, oldest first.
+    /// The finished snapshots that `policy` took of `volume`, oldest first. Policy id 0 selects the volume's own schedule.
     pub(crate) fn scheduled_snapshots(
         &self,
         policy: u64,
@@ -146,7 +147,8 @@ impl ClusterState {
         self.attachments_of(key.volume).any(|reader| reader.snapshot == key.id)
     }
 
-    /// A policy that selects one volume of a supervised program covers them all, because one alone is of no use.
+    /// Whether `policy` protects `volume`. A policy that selects one volume of a supervised program covers all its
+    /// volumes, because a snapshot of only one is useless.
     pub(crate) fn covers(&self, policy: &PolicyRow, volume: VolumeId) -> bool {
         self.covers_as(policy, volume, self.volume_name(volume))
     }
@@ -159,7 +161,7 @@ impl ClusterState {
             || siblings.any(|&sibling| sibling != volume && self.selects(policy, sibling))
     }
 
-    /// The volumes for which [`Self::covers`] holds, found without visiting all others.
+    /// The volumes for which [`Self::covers`] holds. Does not scan all volumes.
     pub(crate) fn covered(&self, policy: &PolicyRow) -> BTreeSet<VolumeId> {
         let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;
         let named = volumes.iter().filter_map(|name| self.index.names.get(name).copied());

@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Caps on the provisioned size of volumes. Table tags 145 to 149 are reserved for them.
 //!
-//! Use is computed from the volume rows, so no counter can drift.
+//! Usage is computed from the volume rows, so there is no counter that could drift.
 
 use std::ops::Bound;
 
@@ -32,7 +32,7 @@ pub(crate) enum Op {
     Cluster { permille: Option<u64> },
 }
 
-/// Every quota with its use, the cluster's first.
+/// Returns every quota with its usage. The cluster-wide quota comes first.
 pub(crate) fn list(state: &ClusterState) -> Vec<rpc::Quota> {
     let prefixes = state.policies.quotas.prefixes.iter();
     let prefixes = prefixes.map(|(prefix, &limit)| of_prefix(state, prefix, limit));

@@ -124,17 +124,18 @@ pub(crate) struct VolumeRow {
     pub(crate) token: Token,
     pub(crate) created_ms: u64,
     pub(crate) trashed: Option<Trashed>,
-    /// The last writer to attach was exclusive: the next shared one raises the token.
+    /// Whether the last writer to attach was exclusive. If so, the next shared writer raises the fencing token.
     pub(crate) exclusive_last: bool,
     /// Idempotency keys of ended attachments, newest last, so that a delayed retry cannot attach again.
     pub(crate) ended: Vec<String>,
-    /// The last sizes, ending with the present one. Empty until it is created or resized at feature level 3.
+    /// The volume's recent sizes, ending with the current size. Empty until the volume is created or resized at feature
+    /// level 3 or above.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) sizes: Vec<u64>,
     /// Idempotency keys of the last relative resizes, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) grown_by: Vec<u64>,
-    /// Identifies the period in which the volume has had its present writer, or 0 if that writer keeps no record of it.
+    /// The id of the period during which the current writer has held the volume, or 0 if that writer does not track this period.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) tenure: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -197,14 +198,14 @@ pub(crate) enum AttachState {
     Ready,
 }
 
-/// What follows when an attachment's holder falls silent. Always `Unmonitored` below feature level 2.
+/// What happens when an attachment's holder stops sending heartbeats. Always `Unmonitored` below feature level 2.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Liveness {
     /// The holder promised no heartbeats.
     #[default]
     Unmonitored,
-    /// The holder is reported, and keeps the attachment.
+    /// The silent holder is reported, but keeps the attachment.
     Monitored,
     /// The attachment ends.
     Expiring,
@@ -271,7 +272,8 @@ pub(crate) struct RestoreRow {
 }
 
 impl RestoreRow {
-    /// Encrypted volumes could pass for plain ones, so only an operator may finish the restore.
+    /// Whether all reported files of key slots are damaged. Encrypted volumes could then be mistaken for unencrypted
+    /// ones, so only an operator may finish the restore.
     pub(crate) fn are_keys_damaged(&self) -> bool {
         self.keys_intact == Some(false)
     }

@@ -13,7 +13,8 @@ use crate::state::ClusterState;
 /// Returns the size of one replica of a segment, if telemetry has reported it.
 pub(crate) type Sizes<'a> = &'a dyn Fn(SegmentId) -> Option<u64>;
 
-/// The size to assume for a move that can wait. Until it is reported, each snapshot counts as a full copy.
+/// The replica size to assume for a move that is not urgent. Until the size is reported, each snapshot counts as a full
+/// copy of the segment.
 pub(crate) fn at_most(state: &ClusterState, sizes: Sizes<'_>, segment: SegmentId) -> u64 {
     sizes(segment).unwrap_or_else(|| {
         let versions = 1 + state.snapshots.of(segment.volume).count() as u64;

@@ -56,7 +56,7 @@ pub(crate) struct SnapshotRow {
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
     pub(crate) created_ms: u64,
-    /// The segments that have the snapshot. It reads as unwritten elsewhere.
+    /// The segments that have the snapshot. In all other segments, the snapshot reads as unwritten.
     pub(crate) segments: Ranges,
     /// Number of segments at the cut. The snapshot is incomplete while `segments` has fewer.
     pub(crate) expected: u32,
@@ -137,7 +137,7 @@ pub(crate) struct Schedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CutRow {
     pub(crate) volumes: BTreeSet<VolumeId>,
-    /// 0 while the cut is being prepared.
+    /// The longest time for which the primaries hold writes, or 0 while the cut is being prepared.
     pub(crate) hold_ms: u32,
 }
 
@@ -177,7 +177,7 @@ pub(crate) enum Op {
         name: String,
         owner: String,
     },
-    /// Deletes a snapshot, or frees its name and makes it temporary if it has clones.
+    /// Deletes a snapshot. If the snapshot has clones, only frees its name and marks it temporary.
     Release {
         volume: String,
         name: String,
@@ -237,7 +237,7 @@ pub(crate) struct Begin {
 pub(crate) struct TableReport {
     pub(crate) segment: SegmentId,
     pub(crate) revision: Revision,
-    /// Ids, each with the number of segments that the snapshot includes.
+    /// Snapshot ids, each with the number of segments that the snapshot includes.
     pub(crate) snapshots: Vec<(u64, u32)>,
     pub(crate) origin: Origin,
 }
@@ -288,15 +288,16 @@ impl Tables {
         parent.map_or(Origin::Empty, |key| Origin::Clone { volume: key.volume, snapshot: key.id })
     }
 
-    /// The set of a segment that is being placed. During a cut it must hold writes like the others, because a
-    /// write that the snapshot contains could otherwise depend on one to this segment (INV-SNAP).
+    /// The snapshot set of a newly placed segment. During a cut, the new segment must hold writes like the others.
+    /// Otherwise the snapshot could contain a write that depends on a write to this segment, which the snapshot lacks
+    /// (INV-SNAP).
     pub(crate) fn for_new_segment(&self, volume: VolumeId) -> SnapshotSet {
         let cut =
             self.cut_of(volume).map(|(id, cut)| Cut { id, segments: 0, hold_ms: cut.hold_ms });
         SnapshotSet { cut, origin: self.origin(volume), ..SnapshotSet::default() }
     }
 
-    /// The set of a segment after a restore. Its primary reports any difference from its version table.
+    /// The snapshot set of a segment after a metadata restore. The primary later reports any difference from its version table.
     pub(crate) fn for_restored_segment(&self, segment: SegmentId, deleted: &[u64]) -> SnapshotSet {
         let included =
             self.of(segment.volume).filter(|(_, row)| row.segments.contains(segment.index));

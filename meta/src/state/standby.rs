@@ -18,7 +18,8 @@ use super::{
     table::tables,
 };
 
-/// Names the snapshot that a standby holds at present. The snapshot's own name adds a number.
+/// An alias for the snapshot that contains a standby's current backup. The snapshot's real name is this alias followed
+/// by a number.
 pub(crate) const SNAPSHOT_ALIAS: &str = "standby";
 
 tables! {
@@ -45,7 +46,7 @@ pub(crate) enum Phase {
     Dirty,
     /// The row comes from a metadata backup, so nothing is known about the live volume.
     Unverified,
-    /// The volume is an ordinary one. The row remains as its lineage.
+    /// The standby has become an ordinary volume. The row remains as a record of the volume's source.
     Promoted,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Ignores the name, which may change between backups.
+    /// Whether both refer to the same source volume. Ignores the volume's name, which may change between backups.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.volume_id == other.volume_id
     }
@@ -78,7 +79,7 @@ pub(crate) struct Backup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Held {
     pub(crate) backup: Backup,
-    /// The members of a group have the same id, because one cut created their snapshots.
+    /// The local snapshot's id. All standbys of a group have the same id, because one cut created their snapshots.
     pub(crate) snapshot: u64,
     /// The session that committed the backup, by which a repeated request is recognised.
     pub(crate) session: SessionId,
@@ -98,7 +99,7 @@ pub(crate) struct Commit {
     pub(crate) session: SessionId,
     pub(crate) source: Source,
     pub(crate) backup: Backup,
-    /// The slots of an encrypted backup.
+    /// The key slots of an encrypted backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) keys: Option<rpc::KeySlots>,
 }
@@ -140,8 +141,9 @@ impl ClusterState {
         Some(SnapshotKey { volume, id: self.standby(volume)?.held.as_ref()?.snapshot })
     }
 
-    /// The snapshot that keeps a template out of the trash, if a promotion retired the template and it has other
-    /// snapshots. This last snapshot of the former standby is the only record that no operator retired it.
+    /// For a former standby that a promotion retired as a template, returns the snapshot of its last backup. That
+    /// snapshot keeps the template out of the trash, and is the only evidence that no operator retired it. Returns
+    /// `None` unless the volume also has snapshots that are not temporary.
     pub(crate) fn template_anchor(&self, volume: VolumeId) -> Option<SnapshotKey> {
         let row = self.volumes.get(&volume).filter(|row| row.trashed.is_none())?;
         former_name(&row.name, volume)?;

@@ -31,7 +31,7 @@ pub(crate) struct TieringPolicy {
     pub(crate) cold_after_ms: Option<u64>,
     pub(crate) off: bool,
     pub(crate) move_bytes_per_second: Option<u64>,
-    /// Omitted if unset, so that rows below level 3 are those that earlier releases write.
+    /// Omitted if false, so that rows below feature level 3 have the same bytes as those of earlier releases.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) no_prediction: bool,
 }
@@ -56,8 +56,8 @@ pub(crate) enum Op {
 }
 
 impl ClusterState {
-    /// The program whose policy and affinity apply to a volume: an attached one, preferably with a policy, or else
-    /// the recorded owner.
+    /// The program whose tier policy and affinity apply to a volume. Prefers a program that has a policy, and then an
+    /// attached program over the recorded owner.
     pub(crate) fn tier_program(&self, volume: VolumeId) -> Option<&String> {
         let attached = || self.attachments_of(volume).flat_map(|row| row.holder.programs());
         let owner = self.policies.tiering.owners.get(&volume);

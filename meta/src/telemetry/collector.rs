@@ -15,11 +15,12 @@ use super::{
 };
 use crate::{health::detector::Millis, state::ClusterState};
 
-/// How long a reporter's newest report stands in for missing ones.
+/// How long a reporter's newest report is reused for intervals in which no report arrives.
 pub(super) const HOLD: Millis = 5_000;
 /// A round-trip time is measured again after this time, and forgotten after ten times as long.
 const ROUND_TRIP_AGE: Millis = 60_000;
-/// The shortest round trip counts from the third measurement on, and is remembered for one to two windows.
+/// The shortest round-trip time is used only after this many measurements. It is remembered for one to two windows of
+/// `WINDOW_MEASUREMENTS`.
 const MEASUREMENTS_MIN: u32 = 3;
 const WINDOW_MEASUREMENTS: u32 = 30;
 /// Limits on profiled instances and on pairs of host and server (INV-BOUND). Further ones are ignored.
@@ -53,7 +54,8 @@ impl RoundTrips {
         (self.count > 0).then_some(self.latest)
     }
 
-    /// The round-trip time without queueing, once there are enough samples. Queueing would follow the data to any server.
+    /// The shortest recent round-trip time, once there are enough samples. This excludes queueing, which moving the
+    /// data to another server would not remove.
     pub(super) fn unloaded(&self) -> Option<u64> {
         (self.count >= MEASUREMENTS_MIN).then_some(self.lows[0].min(self.lows[1]))
     }
@@ -128,7 +130,7 @@ impl Collector {
         is_due
     }
 
-    /// The measurements, starting at `host`.
+    /// The measurements of `host` and of all hosts that sort after it.
     pub(super) fn round_trips(
         &self,
         host: &str,
@@ -137,7 +139,7 @@ impl Collector {
         trips.map(|((host, server), times)| (host.as_str(), *server, times))
     }
 
-    /// Ends the open window.
+    /// Returns the reports of the current interval, and starts an empty window for the next.
     pub(super) fn take(&mut self, now: Millis) -> Window {
         let window = std::mem::take(&mut self.window);
         self.complete(window, now)

@@ -50,14 +50,14 @@ pub(crate) use self::history::query;
 
 /// Longest time between two reports of one reporter.
 const PERIOD_MAX_MS: u64 = 2_000;
-/// The period of a server that takes part in a migration, and the time between probation verdicts.
+/// The reporting period of a server that takes part in a migration, and the time between probation verdicts.
 const PERIOD_WATCHED_MS: u64 = 250;
 /// Frames that a subscriber may fall behind.
 const FRAMES_QUEUED: usize = 16;
 /// Longest wait for the reports that [`refresh_sizes`] requests.
 const REFRESH_LIMIT: Duration = Duration::from_secs(1);
 
-/// The figures that the predictor derives from a frame and the history records.
+/// Values that the predictor derives from a frame, and that are stored in the history.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Estimates {
     pub(crate) utilisations: BTreeMap<ServerId, f32>,
@@ -139,7 +139,7 @@ impl Telemetry {
         self.enabled
     }
 
-    /// Round-trip times without queues, from the clients on `host`.
+    /// The round-trip time from the clients on `host` to each server, excluding queueing delay.
     pub(crate) fn round_trips(&self, host: &str) -> BTreeMap<ServerId, Duration> {
         let collector = lock(&self.collector);
         let trips = collector.round_trips(host).take_while(|(of, ..)| *of == host);
@@ -171,7 +171,8 @@ impl Telemetry {
         lock(&self.collector).claim_round_trip(self.now(), host, server)
     }
 
-    /// Returns the reporting order for `server`. Returns `None` if telemetry is disabled.
+    /// Returns how often `server` must report, and which volumes' latency it must include. Returns `None` if telemetry
+    /// is disabled.
     pub(crate) fn order(
         &self,
         state: &ClusterState,
@@ -303,7 +304,8 @@ async fn build_frames(consensus: &Consensus, telemetry: &Telemetry) {
         let now_ms = consensus.wall_ms();
         let time_ms = now_ms - now_ms % interval_ms;
         if time_ms <= closed_ms {
-            // The clock may have been set back. Waking early applies a shortened interval at once.
+            // Lower `closed_ms` in case the clock was set back. Sleep at most 100 ms, so that a shortened interval
+            // applies promptly.
             closed_ms = closed_ms.min(now_ms);
             sleep(Duration::from_millis((time_ms + interval_ms - now_ms).min(100))).await;
             continue;

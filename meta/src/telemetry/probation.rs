@@ -29,7 +29,7 @@ const WORSE_PERCENT: u64 = 150;
 enum Measure {
     /// Client reads of the moved segments, answered as their primary.
     Read,
-    /// Waits for admission and for the local journal.
+    /// The time that writes spend waiting for admission and for the local journal.
     Write,
     /// Probe reads, which also cover secondaries and idle volumes.
     Device,
@@ -73,7 +73,8 @@ impl Evidence {
     fn verdict(&self, slo_us: u64) -> Option<String> {
         let judged = self.destinations.iter().filter(|(_, recent)| recent.len() >= REPORTS_MIN);
         judged.into_iter().find_map(|(&(server, measure), recent)| {
-            // A source may have answered reads only from memory, or none at all. Its device bounds their latency.
+            // A source may have answered reads only from memory, or none at all. A destination's read latency is
+            // therefore also compared with the source's device latency.
             let compares = |of| of == measure || (of, measure) == (Measure::Device, Measure::Read);
             let sources = self.sources.iter().filter(|((_, of), _)| compares(*of));
             let source = sources.map(|(_, recent)| median(recent)).max()?;

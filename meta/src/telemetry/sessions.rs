@@ -1,5 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! What the sessions of limited volumes report: their throttled time, and the use by which they divide a limit.
+//! Reports from the sessions of rate-limited volumes: their throttled time, and their usage, which determines each
+//! session's share of the limit.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +56,7 @@ impl ThrottleWindow {
         sum.throttled_us += usage.throttled_us as f64;
     }
 
-    /// Gives each volume and program the ratio of its most throttled session.
+    /// Records in `frame`, for each volume and program, the fraction of time that its most throttled session was throttled.
     pub(super) fn close(self, frame: &mut Frame) {
         for Waits { volume, program, elapsed_us, throttled_us } in self.0.into_values() {
             let raise = |known: &mut f64| *known = known.max((throttled_us / elapsed_us).min(1.0));
@@ -120,7 +121,7 @@ impl Sessions {
         Some(self.of(state, volume, now).fold(rpc::Throttling::default(), add))
     }
 
-    /// The parts of its volume's limits that `session` may use, or `None` if there are none.
+    /// The fractions of its volume's limits that `session` may use, or `None` if the volume has no limits.
     pub(super) fn share(
         &self,
         state: &ClusterState,
@@ -144,7 +145,8 @@ impl Sessions {
     }
 }
 
-/// The max-min fair part of a limit for a session that wants all of it, beside others that use the given parts.
+/// Returns the max-min fair fraction of a limit for a session with unlimited demand. `others` lists the fractions that
+/// the other sessions use.
 ///
 /// Nothing is reserved for an idle session, so one that wakes up exceeds the limit until the others have reported.
 fn fair_share(mut others: Vec<f64>) -> f64 {

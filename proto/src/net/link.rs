@@ -37,7 +37,7 @@ const LARGE_PAYLOAD_BYTES: usize = 32 << 10;
 const SHORT_READ_BYTES: usize = 4 << 10;
 /// Maximum number of slices per vectored write. A frame with a payload uses two.
 const SLICES: usize = 128;
-/// A queue of up to this many slices does not pay for initialising [`SLICES`] of them.
+/// A queue of up to this many slices uses a small array, which avoids initialising an array of [`SLICES`] entries.
 const FEW_SLICES: usize = 8;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
@@ -190,7 +190,7 @@ struct QueueState {
     slices: VecDeque<Bytes>,
     /// The size of `head` and `slices`.
     bytes: usize,
-    /// The head and the payload of each frame that waits for room in `slices`.
+    /// The encoded header and body, and the payload, of each frame that is waiting for room in `slices`.
     backlog: Backlog<(Bytes, Option<Bytes>)>,
     sent_bytes: u64,
     closed: bool,
@@ -268,7 +268,7 @@ impl FrameSender {
         self.queue.state.borrow().backlog.bytes_ahead(volume)
     }
 
-    /// Drops the entries and probes for `replica` that wait in `flow`.
+    /// Drops the log entries and probes for `replica` that are still queued in `flow`.
     pub fn discard_log(&self, flow: Flow, replica: ReplicaId) {
         self.queue.state.borrow_mut().backlog.discard_log(flow, replica);
     }

@@ -46,9 +46,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE: Duration = Duration::from_secs(1);
 /// Maximum lifetime of a watch. Restarting the watch refreshes the list of meta nodes.
 const WATCH_MAX: Duration = Duration::from_mins(1);
-/// Interval and timeout of the requests with which an idle process follows the membership.
+/// Interval and timeout of the status requests that keep an idle process's list of meta nodes current.
 const FOLLOW_PERIOD: Duration = Duration::from_secs(2);
-/// Pause after each endpoint failed once, so that a cluster without a leader is not hammered.
+/// Pause after a round in which every endpoint has failed, so that clients do not overload a cluster that has no leader.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum response size, enough for the segment records of a 64 TiB volume.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -159,7 +159,7 @@ impl MetaClient {
         nodes
     }
 
-    /// The configured addresses, followed by the learned ones. The latter may have passed to another cluster.
+    /// The configured addresses, followed by the learned ones. A learned address may now belong to another cluster.
     pub fn known_nodes(&self) -> Vec<String> {
         self.nodes().addresses().to_vec()
     }
@@ -209,12 +209,13 @@ impl MetaClient {
         Some(status)
     }
 
-    /// Keeps a process that makes no other calls informed of the members. Never returns.
+    /// Periodically refreshes the list of meta nodes, for a process that makes no other calls. Never returns.
     pub async fn follow_nodes(self) {
         let timeouts = CallTimeouts { per_try: FOLLOW_PERIOD, total: FOLLOW_PERIOD };
         loop {
             sleep(FOLLOW_PERIOD).await;
-            // Every node answers this call itself, but only the leader's list is remembered.
+            // Retry until the leader answers. Followers also answer status calls, but only the leader's member list is
+            // remembered.
             for _ in 0..self.known_nodes().len().max(2) {
                 let status = self.learn_from_status(timeouts).await;
                 let Some(status) = status.filter(|s| s.leader != Some(s.node)) else { break };
@@ -227,15 +228,15 @@ impl MetaClient {
         }
     }
 
-    /// Learns from the reply to a call that has succeeded.
+    /// Records the cluster id and member list from the reply to a successful call.
     fn served(&self, route: &Route, reply: &MetadataMap) {
         if let Some(cluster) = membership::cluster_of(reply) {
             self.nodes().answered(&route.address, cluster, membership::members_of(reply));
         }
     }
 
-    /// Learns from a failed attempt. A leader that refuses this process may be another cluster's, so its members are
-    /// ignored.
+    /// Records the cluster id and any redirect from a failed attempt. Ignores the member list, because a leader that
+    /// refuses this process may belong to another cluster.
     fn refused(&self, route: &Route, status: &Status) {
         let mut nodes = self.nodes();
         let cluster = membership::cluster_of(status.metadata());
@@ -343,7 +344,7 @@ impl MetaClient {
         }
     }
 
-    /// The forwarding routes through all nodes but the one at `avoided`.
+    /// Returns a route through each node except the one at `avoided`. Each route asks its node to forward the call to the leader.
     fn routes_around(&self, avoided: &str) -> Vec<(Route, Channel)> {
         let mut nodes = self.nodes();
         let others = nodes.addresses().to_vec().into_iter().filter(|address| address != avoided);
@@ -427,7 +428,8 @@ impl Retries<'_> {
         status
     }
 
-    /// A retry that the call's deadline has cut short is no evidence against its node, and ends the call.
+    /// Handles an attempt that timed out after `limit`. If the call's deadline shortened a retry, the call ends and the
+    /// node is not marked as unreachable.
     fn timed_out(&mut self, limit: Duration) -> Result<Status, MetaError> {
         let is_cut_short = self.tries > 1 && limit < self.timeouts.per_try;
         let awaited = self.awaited.take().filter(|_| is_cut_short);
@@ -494,9 +496,10 @@ impl Retries<'_> {
         client.refused(route, &status);
         let (Stage::Confirmation { is_silent } | Stage::Call { is_silent }) = stage;
         let is_sent = matches!(stage, Stage::Call { .. });
-        // An outdated address must not hide why the configured ones have failed.
+        // If a learned address fails before the request is sent, keep the previous error, which may explain why the
+        // configured addresses failed.
         let is_outdated = !is_sent && !client.nodes().is_configured(&route.address);
-        // Nor must a follower's redirect hide what blocks an upgrade.
+        // Also keep an `AwaitingRaise` error over a follower's redirect, because that error explains what blocks an upgrade.
         let is_redirect = status.metadata().contains_key(LEADER_KEY);
         let previous = self.previous.take().filter(|previous| {
             is_outdated || is_redirect && previous.reason == crate::reason::Reason::AwaitingRaise
@@ -511,7 +514,7 @@ impl Retries<'_> {
             detour::answered(&client.nodes, route, status.metadata());
             return Err(error);
         }
-        // This precedes the check of the deadline, so that the next call continues the rotation.
+        // Fail over before checking the deadline, so that the next call starts with the next node.
         let miss = if is_silent { Miss::Unreached } else { miss_of(&status) };
         let round_over = client.nodes().fail_over(route, miss);
         if self.time_left().is_zero() {

@@ -8,7 +8,7 @@ use std::{
 
 use crate::mount_table::{self, MountInfo};
 
-/// Read once, because a host with many containers has thousands of other mounts.
+/// The cgroup mounts. They are read only once, because a host with many containers has thousands of other mounts.
 static CGROUP_MOUNTS: LazyLock<Vec<MountInfo>> = LazyLock::new(|| {
     let mounts = mount_table::of_task(Path::new("/proc/self")).unwrap_or_default();
     mounts.into_iter().filter(|mount| mount.fs_type.starts_with("cgroup")).collect()
@@ -26,7 +26,7 @@ pub fn memory_limit() -> u64 {
     lowest(&own_groups())
 }
 
-/// The used and the total bytes of the machine or the enclosing cgroup that has the least memory left.
+/// Returns the used and total bytes of whichever has the least free memory: the machine or one of the process's cgroups.
 pub(super) fn scarcest() -> Option<(u64, u64)> {
     let machine = of_machine(&read("/proc/meminfo"))?;
     let groups = own_groups().into_iter().filter(|(_, limit)| *limit < machine.1);

@@ -28,8 +28,8 @@ pub struct Definition {
     pub parameter: &'static str,
     /// The flag's help.
     pub help: &'static str,
-    /// The feature level that introduced the setting. A change requires it, and it decides whether a stored row has
-    /// the field while the setting is unset, so it must not change after a release.
+    /// The feature level that introduced the setting. Changing the setting requires this level. The level also decides
+    /// whether a stored row includes the field while it is unset, so the level must not change after a release.
     pub level: u32,
     /// The text in events and in `volume show`, with `{}` for the value. Events are replicated state, so a released
     /// text must not change.

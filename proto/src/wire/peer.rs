@@ -69,9 +69,9 @@ pub enum FromPrimary<P> {
         /// Number of the request.
         number: u64,
     },
-    /// A former primary gives the leases up to this number back.
+    /// A former primary returns all leases with request numbers up to `number`.
     LeaseReturn {
-        /// Number of the highest request given back.
+        /// Request number of the newest lease that is returned.
         number: u64,
     },
     /// Starts a transfer to a learner, which drops any chunks not in `live`.
@@ -127,8 +127,8 @@ pub enum ToPrimary<P> {
         durable: Sequence,
         /// Number of new chunks that entries after `received` may allocate.
         room: Room,
-        /// During a transfer, the sequence at which the replica's data ended beforehand. While this is set,
-        /// `received` does not imply that earlier data is present.
+        /// During a transfer, the sequence at which the replica's data ended before the transfer began. While this is
+        /// set, `received` does not imply that earlier data is present.
         filling: Option<Sequence>,
     },
     /// Rejects an `Append` or `Commit` because of a gap, or a conflicting entry at `previous`.
@@ -216,12 +216,12 @@ impl Room {
 /// The bit of a client's request number that lets a write use the metadata reserve.
 pub const USES_RESERVE: u64 = 1 << 31;
 
-/// The id of a reply that answers no request. The server sends it while a saturated link keeps it from reading the
+/// The id of an unsolicited reply. The server sends this notice while a saturated link prevents it from reading the
 /// client's connection.
 pub const HELD_NOTICE: u64 = u64::MAX;
 
 impl<P> ToPrimary<P> {
-    /// A sign of life that promises nothing. Lease requests are numbered from 1, so every version ignores the grant.
+    /// A keepalive, encoded as a grant of lease 0. Lease requests are numbered from 1, so every version ignores the grant.
     pub const KEEPALIVE: Self = Self::LeaseGrant { number: 0 };
 }
 
@@ -414,14 +414,15 @@ pub enum Action<P> {
     },
     /// Gives a clone its own copy of those blocks of a chunk that it still inherits.
     CopyUp {
-        /// The entire chunk or, if the parent has a hole there, any part of it. From a client that has announced
-        /// `block_maps`, whole blocks stand only for themselves.
+        /// The entire chunk or, if the parent has a hole there, any part of it. If the client has announced
+        /// `block_maps`, an extent of whole blocks copies up only those blocks.
         extent: Extent,
         /// The contents in the parent snapshot.
         data: P,
     },
     /// Appends a [`Change::Copy`](crate::entry::Change::Copy). The reply is [`Reply::Differs`] if some replica might
-    /// not have the source in its store. Only a primary requests this, of its own replica: no frame decodes to it.
+    /// not have the source in its store. Only a primary sends this request, to its own replica. It never arrives over
+    /// the network.
     Copy {
         /// A live chunk.
         from: u32,

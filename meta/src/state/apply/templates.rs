@@ -1,5 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Chains of retired templates, which share one stay in the trash instead of taking a day for each generation.
+//! Rules for chains of retired templates, in which each template is a clone of the previous one. A whole chain can wait
+//! in the trash at once, instead of one generation per day.
 
 use tidewater_proto::ids::VolumeId;
 
@@ -29,7 +30,7 @@ pub(super) fn dead_descendants(
     }
 }
 
-/// Fails if `volume` would leave the trash before the templates that hold its data.
+/// Fails if `volume` inherits data from templates that are still in the trash. Those templates must be restored first.
 pub(super) fn check_restore(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let dead = state.snapshots.ancestors(volume).filter(|key| is_dead(state, key.volume));
     let mut ids: Vec<_> = dead.map(|key| key.volume.to_string()).collect();

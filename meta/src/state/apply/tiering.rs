@@ -101,7 +101,7 @@ fn check_form(scope: &Scope, policy: TieringPolicy) -> Result<(), Rejected> {
     Err(Rejected::invalid(problem))
 }
 
-/// Refuses a policy that the devices cannot satisfy at all. `health` reports a shortage of space.
+/// Refuses a policy that the devices cannot satisfy at all. Does not check free space, because `health` reports a shortage.
 fn check_devices(
     state: &ClusterState,
     scope: &Scope,

@@ -25,9 +25,9 @@ const VOLUMES_MAX: usize = 100_000;
 /// Maximum segments per volume. The attach reply must fit all their records in one message.
 const SEGMENTS_MAX: usize = 65_536;
 
-/// Sizes that a volume remembers, so that a mount can tell whether its file system has missed a resize.
+/// Maximum length of a volume's size history, from which a mount can detect that its file system has missed a resize.
 const SIZES_MAX: usize = 32;
-/// Relative resizes whose retries a volume recognises.
+/// Number of request ids of relative resizes that a volume keeps, so that a retry does not grow the volume twice.
 const GROWN_BY_MAX: usize = 128;
 
 pub(super) fn is_name(name: &str) -> bool {
@@ -243,13 +243,14 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
         }
         None => (trashed(step.state, id)?, "operator", "asked to purge"),
     };
-    // Only an operator may shorten the time that the later generations have in the trash.
+    // Only an operator's purge also purges the retired templates that inherit from this volume, which ends their time
+    // in the trash early.
     if deletion.is_none() {
         for descendant in templates::dead_descendants(step.state, &volume)? {
             purge(step, descendant, None)?;
         }
     }
-    // After a restore, a volume in the trash can turn out to have clones.
+    // After a metadata restore, the primaries' reports may reveal clones of a volume in the trash.
     snapshot::check_no_clones_of(step.state, &volume)?;
     snapshot::forget_volume(step, id);
     step.state.jobs.rows.remove(&id);

@@ -3,8 +3,8 @@
 //! A point's key is its tier, time partition, series id and time. Expiry deletes whole partitions, which are
 //! contiguous ranges. A value is a sum and a count, so that means stay exact across roll-ups and restarts.
 //!
-//! Idle volumes produce most samples, and theirs are zero. A zero only adds to a count, so one point holds the counts of
-//! zeroes for a whole group of series. A query adds them to the series' own points.
+//! Most samples are zeroes from idle volumes. A zero only adds to a count, so one point holds the counts of zeroes for
+//! a whole group of series. A query adds these counts to each series' own points.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -22,7 +22,7 @@ const SERIES: u8 = 0;
 const LAST_ID: [u8; 1] = [255];
 /// Series kept at most (INV-BOUND).
 const SERIES_MAX: usize = 100_000;
-/// Consecutive series ids that share a point for their zeroes.
+/// The number of consecutive series ids whose counts of zero samples are stored in one shared point.
 const GROUP_SERIES: usize = 128;
 
 /// One resolution. Times are in milliseconds.
@@ -33,7 +33,7 @@ struct Tier {
     retention: u64,
 }
 
-/// Finest first. A partition is a whole number of the next tier's points.
+/// The tiers, finest resolution first. A tier's partition length is a multiple of the next tier's resolution.
 const TIERS: [Tier; 3] = [
     Tier { tag: 1, resolution: 1, partition: HOUR, retention: 2 * DAY },
     Tier { tag: 2, resolution: MINUTE, partition: DAY, retention: 30 * DAY },
@@ -47,12 +47,12 @@ impl Tier {
     }
 }
 
-/// The id of a series' group, which no series has, and the series' index in the group.
+/// Returns the id of the group that contains series `id`, and the series' index in that group. Group ids never equal series ids.
 fn group_of(id: u64) -> (u64, usize) {
     ((1 << 63) | (id / GROUP_SERIES as u64), id as usize % GROUP_SERIES)
 }
 
-/// The count at `index` in a group's point. An hour has at most 36,000 frames.
+/// The count of zero samples at `index` in a group's point. A `u16` suffices, because an hour has at most 36,000 frames.
 fn zeroes_at(point: &[u8], index: usize) -> u16 {
     point.as_chunks().0.get(index).copied().map_or(0, u16::from_le_bytes)
 }
@@ -140,7 +140,7 @@ impl Known {
 
 pub(super) struct Embedded {
     db: DB,
-    /// By object, because comparing labels is slow and an object has several series.
+    /// The series, grouped by their labels, because comparing labels is slow and several metrics have the same labels.
     series: BTreeMap<Arc<Labels>, Vec<Known>>,
     series_max: usize,
     last_id: u64,
@@ -250,8 +250,8 @@ impl Embedded {
         Ok(dropped)
     }
 
-    /// Forgets expired series and, to make room for `wanted` series, those that ended longest ago. Their points
-    /// expire with their partitions.
+    /// Forgets expired series. To make room for `wanted` series, also forgets the series that stopped receiving samples
+    /// longest ago. Their points remain until their partitions expire.
     fn evict_series(&mut self, now: u64, wanted: usize, batch: &mut WriteBatch) {
         let age = |known: &Known| now.saturating_sub(known.written_ms + HOUR);
         let (mut ended, live): (Vec<_>, Vec<_>) =
@@ -445,7 +445,7 @@ mod tests {
         store.append(START, &samples).unwrap();
         let before = store.db.latest_sequence_number();
         store.append(START + 1, &samples[..999]).unwrap();
-        // Eight groups in three tiers, and the last id.
+        // One write for each of eight groups in three tiers, and one for the last series id.
         assert_eq!(store.db.latest_sequence_number() - before, 8 * 3 + 1);
         assert_eq!(read(&store, 998, 1), [(0, 0.0), (1, 0.0)]);
         assert_eq!(read(&store, 999, 1), [(0, 0.0)]);

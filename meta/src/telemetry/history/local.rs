@@ -8,8 +8,8 @@ use super::{Error, HistoryConfig, Query, Series, embedded::Embedded, samples::Sa
 
 /// The store shares a file system with the Raft log, and leaves this much of it free.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// A longer gap between frames may be the jump of a wrong clock. Samples expire only once frames have arrived without
-/// such a gap for this long.
+/// A gap between frames that is longer than this may be a clock jump. Samples expire by age only after frames have
+/// arrived for this long without such a gap.
 const STEADY_MS: u64 = 3_600_000;
 
 /// The embedded store of one meta node. Its calls block.

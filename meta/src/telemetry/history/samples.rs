@@ -29,7 +29,7 @@ const DEVICE: [&str; 6] =
 
 /// A segment's access frequency is recorded as 0 for this long after its last request.
 const SEGMENT_IDLE_MS: u64 = 3_600_000;
-/// Segments recorded at a time (INV-BOUND). The busiest take free places first.
+/// Maximum number of segments whose history is recorded at once (INV-BOUND). When there is room, the busiest are added first.
 const SEGMENTS_MAX: usize = 10_000;
 
 /// All metric names.

@@ -1,4 +1,4 @@
-//! Keeps a client on the follower that forwards its calls, until probes reach the leader again.
+//! Detours: a client that cannot reach the leader sends its calls through a follower, until its probes reach the leader again.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -15,9 +15,10 @@ use super::{
 };
 
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// Successful probes that end a detour on which none has failed. Its cause was then a stall of the leader.
+/// The number of successful probes that end a detour if no probe has failed. In that case, the leader had only stalled.
 const PASSES_AFTER_STALL: u32 = 2;
-/// Consecutive successful probes that end any other detour. A path that loses packets passes some probes.
+/// The number of consecutive successful probes that end a detour after a probe has failed. It is higher because some
+/// probes succeed even on a path that loses packets.
 const PASSES_AFTER_FAULT: u32 = 10;
 /// Failed probes after which the client reports the path as broken.
 const FAILURES_REPORTED: u32 = 2;
@@ -36,7 +37,7 @@ impl Detour {
         self.probed.as_ref().map(|(leader, _)| leader.as_str())
     }
 
-    /// The same, once probes have shown that the path to the leader is broken.
+    /// Like [`Self::leader`], but `None` until failed probes have shown that the path to the leader is broken.
     pub(super) fn unreachable(&self) -> Option<&str> {
         self.leader().filter(|_| self.failures >= FAILURES_REPORTED)
     }

@@ -12,16 +12,16 @@ use crate::{
     tls::{self, Credentials, grpc::HandshakeError},
 };
 
-/// Starts the user agent of a client that asks for forwarding. Callers build their requests on a bare channel, and
-/// the user agent is the only header that a channel can add.
+/// The prefix of the user agent of a client that asks for forwarding. Callers build their requests on a bare channel,
+/// and the user agent is the only header that a channel can add.
 const AGENT: &str = "tidewater-forward/";
-/// Metadata key in the reply to such a client. It holds the address of the leader that answered, or is empty if the
-/// node that was asked leads.
+/// Metadata key in the reply to a client that asks for forwarding. It holds the address of the leader that answered, or
+/// is empty if the node that received the call is itself the leader.
 pub const FORWARDED_TO: &str = "tidewater-forwarded-to";
 /// Metadata key in a redirect from a node that has no path to the leader either.
 pub const NO_ROUTE: &str = "tidewater-no-route";
 
-/// Fills a packet even on a network with jumbo frames.
+/// Padding that makes a probe fill a whole packet, even on a network with jumbo frames.
 static PADDING: [u8; 10_000] = [0; 10_000];
 /// Below the timeout for setting up TLS, so that a stalled handshake does not look like a failure to connect.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_800);
@@ -41,8 +41,8 @@ pub fn padded(links: Option<rpc::MetaLinks>) -> rpc::MetaProbe {
     rpc::MetaProbe { padding: Bytes::from_static(&PADDING), links }
 }
 
-/// Makes a padded exchange with the meta node at `address`, and returns the links that it reports. The connection is
-/// new, because firewalls let established connections pass.
+/// Sends a padded probe to the meta node at `address`, and returns the links that the node reports. Uses a new
+/// connection, because a firewall that blocks new connections may still pass established ones.
 ///
 /// # Errors
 ///

@@ -16,7 +16,7 @@ pub const CLUSTER: &str = "tidewater-member-of";
 pub const MEMBERS: &str = "tidewater-members";
 /// Limit on the number of addresses learned from redirects and membership lists.
 pub const ADDRESSES_MAX: usize = 64;
-/// Starts the word of a user agent that names the only cluster that may serve the call.
+/// The prefix of the user-agent word by which a client restricts a call to one cluster. The cluster's id follows it.
 const AGENT: &str = "tidewater-cluster/";
 
 pub(super) fn user_agent(cluster: &str) -> String {
@@ -43,7 +43,8 @@ pub(super) fn members_of(reply: &MetadataMap) -> Option<Vec<String>> {
     Some(members.split(',').take(ADDRESSES_MAX).map(str::to_owned).collect())
 }
 
-/// Makes a client that expects `cluster` try its next node. The call had no effect.
+/// The error for a call that expects `cluster` but reached a node outside it. The call had no effect, and the client
+/// tries its next node.
 pub fn refusal(cluster: &str) -> Status {
     let mut status = Status::unavailable(format!(
         "the meta node does not belong to cluster {cluster}, which this process remembers"

@@ -18,7 +18,7 @@ static MEMORIES: Mutex<Vec<Weak<Memory>>> = Mutex::new(Vec::new());
 static SAVERS: Mutex<usize> = Mutex::new(0);
 static SAVER_ENDED: Condvar = Condvar::new();
 
-/// Shared by the clients that have the same configured addresses.
+/// The learned meta nodes, shared by all clients of this process that have the same configured addresses.
 pub(super) struct Memory {
     configured: Vec<String>,
     store: Store,
@@ -47,7 +47,7 @@ pub fn finish_saving() {
 }
 
 impl Memory {
-    /// Returns the process's memory for these addresses. Only their first client reads the disk.
+    /// Returns the shared `Memory` for these configured addresses. Only the call that creates it reads the disk.
     pub(super) fn of(configured: &[String]) -> Arc<Self> {
         let mut memories = lock(&MEMORIES);
         memories.retain(|memory| memory.strong_count() > 0);

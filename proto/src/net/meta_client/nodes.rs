@@ -46,12 +46,13 @@ struct ChannelKey {
 }
 
 pub(super) struct Nodes {
-    /// The `given` configured addresses, followed by discovered ones.
+    /// The configured addresses, which are the first `given` entries, followed by the discovered addresses.
     addresses: Vec<String>,
     given: usize,
     current: usize,
     channels: BTreeMap<ChannelKey, Channel>,
-    /// `None` if the client is meant for the configured nodes, and not for their cluster.
+    /// The meta nodes that this process has learned. `None` if the client addresses the configured nodes rather than
+    /// their whole cluster.
     memory: Option<Arc<Memory>>,
     /// The version of the memory that `addresses` reflects.
     version: Option<u64>,
@@ -88,7 +89,8 @@ impl Nodes {
         let memory = Memory::of(&self.addresses[..self.given]);
         let state = memory.state();
         let members = &state.known.members;
-        // Each replaced node could cost a new client a timeout.
+        // If the first configured node is not a member, start with a known member. Otherwise a new client could wait
+        // for one timeout per replaced node.
         if state.known.is_settled && !members.contains(&self.addresses[0]) {
             let is_removed = !state.known.trusts(&self.addresses[0]);
             let member = members.first().filter(|_| is_removed);
@@ -157,7 +159,7 @@ impl Nodes {
         let key = ChannelKey {
             address: route.address.clone(),
             forwarding: route.asks_to_forward.then(|| forwarding::user_agent(unreachable)),
-            // A channel reconnects by itself, possibly to another node than the one that was confirmed.
+            // Every call names the expected cluster, because a channel may reconnect by itself to a node that was not confirmed.
             cluster: self.expected_cluster(&route.address).as_deref().map(membership::user_agent),
         };
         if let Some(channel) = self.channels.get(&key) {
@@ -200,7 +202,8 @@ impl Nodes {
 
     /// Sends the next calls straight to `leader`.
     pub(super) fn go_direct(&mut self, leader: &str) {
-        // A leader that was only stalled would get a TLS handshake from every client at once, and stall again.
+        // Keep the connections if the leader was only stalled. Otherwise every client would start a TLS handshake at
+        // once, and stall the leader again.
         let was_stalled = self.detour.as_ref().is_some_and(|detour| detour.is_for_stall_of(leader));
         if self.unreached.remove(leader).is_some() && !was_stalled {
             // After an outage, the old connection may wait a minute for its next retransmission.
@@ -223,7 +226,8 @@ impl Nodes {
         if let Miss::Redirected(leader) = miss {
             let is_leader_unreached = match leader {
                 Some(leader) => self.is_unreached(leader),
-                // A node that the leader cannot dial does not know it, but may know a node that does.
+                // A node that the leader cannot connect to does not know the leader, but may be able to forward through
+                // a node that does.
                 None => self.addresses.iter().any(|address| self.is_unreached(address)),
             };
             if is_leader_unreached && !failed.asks_to_forward {

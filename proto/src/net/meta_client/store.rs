@@ -29,7 +29,8 @@ use super::{
 };
 use crate::atomic_file::{self, Options, Temporary};
 
-/// Shared by the processes of a host, if it exists. Commands that rarely run thus learn from the host's services.
+/// The directory that all processes of a host share, if it exists. Through it, rarely run commands learn the current
+/// meta nodes from the host's services.
 pub const HOST_DIRECTORY: &str = "/var/lib/tidewater-meta-nodes";
 /// Environment variable that replaces the host's and the user's directory. If it is empty, neither is used.
 pub const DIR_VARIABLE: &str = "TIDEWATER_META_NODES_DIR";
@@ -42,7 +43,7 @@ static OWN: Mutex<Option<Directory>> = Mutex::new(None);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Directory {
-    /// Belongs to one server, which stays with its cluster when a removed member's address passes to another.
+    /// Belongs to one server. The server stays with its cluster even if another cluster reuses a removed member's address.
     Server(PathBuf),
     /// Shared by a user's commands, which may address different clusters.
     User(PathBuf),
@@ -86,7 +87,7 @@ impl Store {
         Known {
             members,
             former: source.read(&format!("former-{cluster}")),
-            // An operator who has edited the addresses may mean another cluster.
+            // An operator who has changed the configured addresses may want the server to use another cluster.
             is_settled: matches!(source, Directory::Server(_))
                 && source.read(CONFIGURED) == configured,
             cluster: Some(cluster),
@@ -118,7 +119,8 @@ impl Directory {
         path
     }
 
-    /// Returns `None` if the addresses have led to different clusters, since a guess could pick the wrong one.
+    /// The id of the cluster last found at `addresses`. Returns `None` if they led to different clusters, because a
+    /// guess could be wrong.
     fn cluster_at(&self, addresses: &[String]) -> Option<String> {
         let ids = addresses.iter().flat_map(|address| self.read(&address_file(address)));
         let mut ids: BTreeSet<_> = ids.filter(|id| is_valid_id(id)).collect();
@@ -128,7 +130,7 @@ impl Directory {
     fn save(&self, configured: &[String], known: &Known) -> io::Result<()> {
         let Some(cluster) = &known.cluster else { return Ok(()) };
         DirBuilder::new().recursive(true).mode(0o700).create(self.path())?;
-        // The list precedes the files that refer to it, in case the process is killed.
+        // Write the member list before the address files that refer to it, in case the process is killed in between.
         self.write(&format!("members-{cluster}"), &known.members)?;
         for address in configured.iter().chain(&known.members) {
             let name = address_file(address);
@@ -146,7 +148,8 @@ impl Directory {
 
     /// A missing or unreadable file has no lines.
     fn read(&self, name: &str) -> Vec<String> {
-        // Root reads a directory in which the service account could place a link or a pipe.
+        // Neither follow links nor block: root may be reading a directory in which the service account could place a
+        // symlink or a pipe.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let Ok(file) = rustix::fs::open(self.path().join(name), flags, Mode::empty()) else {
             return Vec::new();

@@ -29,7 +29,7 @@ pub struct Certificate {
     pub is_ca: bool,
     /// The start of the validity period, in Unix seconds.
     pub from: i64,
-    /// Its end.
+    /// The end of the validity period, in Unix seconds.
     pub until: i64,
 }
 
@@ -111,7 +111,7 @@ pub(super) fn printable(name: &X509Name<'_>) -> String {
     name.to_string().replace(char::is_control, "?")
 }
 
-/// Lines must end in LF, because the text is stored in the replicated state, and hashed.
+/// Encodes `der` as PEM. Lines must end in LF, because the text is stored in the replicated state and hashed.
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     ::pem::encode_config(&Pem::new(label, der), config)

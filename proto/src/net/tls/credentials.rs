@@ -32,7 +32,7 @@ use crate::rpc;
 const RELOAD: Duration = Duration::from_secs(1);
 /// A certificate is reported this long before it expires, or in the last third of a shorter life.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
-/// Expiring certificates in one report to the meta leader.
+/// Maximum number of expiring certificates in one report to the meta leader.
 const REPORTED_MAX: usize = 16;
 
 /// How a server treats plaintext. The two permissive modes exist for enabling TLS one server at a time.
@@ -61,14 +61,15 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Describes `certificate` if it expires soon. One without a `holder` is a CA.
+    /// Describes `certificate` if it expires soon. `holder` is `None` for a CA certificate.
     fn of(certificate: &Certificate, holder: Option<&Identity>, now: i64) -> Option<Self> {
         // A console login is meant to expire.
         if certificate.terms().login_of.is_some() {
             return None;
         }
         let Certificate { from, until, name, .. } = certificate;
-        // Backdating must not make a short certificate look overdue before its renewal has even started.
+        // Exclude the backdating from the lifetime. Otherwise a short-lived certificate could be reported before its
+        // renewal is due.
         let is_managed = Line::embedded(&certificate.serial).is_some();
         let lifetime = if is_managed { certificate.lifetime_seconds() } else { until - from };
         (until - now <= EXPIRY_NOTICE_SECONDS.min(lifetime / 3)).then(|| Self {
@@ -100,16 +101,17 @@ struct Shared {
     directory: PathBuf,
     mode: Mode,
     state: Mutex<LoadedCredentials>,
-    /// Held while the material is replaced, so that a reload and a publication cannot undo each other. Take it first.
+    /// Held while `material` is replaced, so that a reload and the adoption of published revocation lists cannot undo
+    /// each other. Lock it before `state`.
     received: Mutex<Received>,
     /// The wrapper keeps [`Credentials`] unwind safe. The fields inside are only ever replaced as a whole.
     subscriptions: AssertUnwindSafe<Subscriptions>,
 }
 
-/// The lists that the cluster has distributed.
+/// The revocation lists that the cluster has distributed.
 struct Received {
     lists: Revocations,
-    /// A server's data directory, which holds a copy in addition to the TLS directory.
+    /// A server's data directory. The lists are cached there as well as in the TLS directory.
     data_directory: Option<PathBuf>,
 }
 
@@ -117,7 +119,7 @@ struct LoadedCredentials {
     material: Arc<Material>,
     failure: Option<LoadError>,
     peers: Vec<Weak<Peer>>,
-    /// Identifies the last publication that was adopted.
+    /// The hash of the cluster's revocation lists that this process last adopted.
     published_hash: u64,
     /// Empty unless a renewal is due and keeps failing.
     renewal_failure: String,
@@ -298,7 +300,7 @@ impl Credentials {
         self.material().verifier.roots.clone()
     }
 
-    /// Notes that the server with this id presents the certificate, which is then revoked when its host is removed.
+    /// Records that the server with this id uses the certificate, so that removing the server's host revokes the certificate.
     pub fn add_user(&self, id: String) {
         self.state().users.insert(id);
     }
@@ -321,7 +323,8 @@ impl Credentials {
         lists.with_authorities(&material.chain[1..]).trusted_by(&material.verifier.roots)
     }
 
-    /// Enforces the lists that the cluster has published, and returns them. Open connections follow within a second.
+    /// Enforces the revocation lists that the cluster has published, and returns them. Open connections are checked
+    /// against them within a second.
     ///
     /// # Errors
     ///

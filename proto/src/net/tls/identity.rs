@@ -10,7 +10,8 @@ use crate::users::Stranger;
 /// with other services does not grant one by accident.
 const ROLE_URI: &str = "urn:tidewater:role:";
 const VOLUME_URI: &str = "urn:tidewater:volume:";
-/// Releases up to 0.3.0 ignore unknown URIs, so they would permit writes despite a marker beside a full grant.
+/// A read-only grant has its own prefix. Releases up to 0.3.0 ignore unknown URIs, so they would permit writes if it
+/// were a full grant plus a read-only marker.
 const READ_ONLY_VOLUME_URI: &str = "urn:tidewater:read-only-volume:";
 const PROGRAM_URI: &str = "urn:tidewater:program:";
 
@@ -53,9 +54,10 @@ pub struct Identity {
     pub role: Role,
     /// Volumes granted to a program: names, or prefixes followed by `*`.
     pub volumes: Vec<String>,
-    /// Other programs for which a program may act, in the same form. A host that runs them needs this.
+    /// Other programs for which this program may act: names, or prefixes followed by `*`. A host that runs other
+    /// programs needs these grants.
     pub programs: Vec<String>,
-    /// Volumes that a program may only read, in the same form.
+    /// Volumes that a program may only read: names, or prefixes followed by `*`.
     pub read_only_volumes: Vec<String>,
 }
 

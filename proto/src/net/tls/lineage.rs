@@ -1,7 +1,7 @@
-//! Lines of renewals.
+//! Lines of renewals. A *line* consists of a certificate and all its renewals.
 //!
-//! A renewed certificate has its line in its serial number. Any one serial number therefore identifies the whole line,
-//! and an ordinary revocation list can end the line without any record of its members.
+//! A renewed certificate's serial number contains the id of its line. An ordinary revocation list can therefore revoke
+//! the whole line by naming any one of its serial numbers.
 
 use std::{fmt, net::IpAddr};
 
@@ -20,7 +20,8 @@ const LINE_BYTES: usize = 12;
 /// Fills the 20 bytes that RFC 5280 allows a serial number.
 const SUFFIX_BYTES: usize = 5;
 const MEMBER_PREFIX: &[u8] = b"tw\x01";
-/// No certificate has such a serial number. In a revocation list, it stops a line's renewals and revokes nothing.
+/// The prefix of a revocation list entry that stops a line's renewals but revokes nothing. No certificate's serial
+/// number has this prefix.
 const REPLACED_PREFIX: &[u8] = b"tw\x02";
 
 const HOST_URI: &str = "urn:tidewater:host:";
@@ -40,7 +41,7 @@ impl Line {
             .unwrap_or_else(|| Self::truncated(xxh3_128_with_seed(serial, xxh3_64(issuer))))
     }
 
-    /// The line in a serial number from [`Self::serial`].
+    /// Extracts the line from a serial number that [`Self::serial`] built. Returns `None` for any other serial number.
     pub fn embedded(serial: &[u8]) -> Option<Self> {
         let (line, suffix) = serial.strip_prefix(MEMBER_PREFIX)?.split_first_chunk()?;
         (suffix.len() == SUFFIX_BYTES).then_some(Self(*line))
@@ -95,9 +96,9 @@ pub(super) fn is_replacement_entry(serial: &[u8]) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The line of the server certificate with which this one is revoked.
+    /// The line of the host's server certificate. Revoking that line also revokes this certificate.
     pub host: Option<Line>,
-    /// For a console login, the line of the admin's certificate, with which it is also revoked.
+    /// For a console login, the line of the admin's certificate. Revoking that line also revokes the login.
     pub login_of: Option<Line>,
     /// Lines that stop renewing once this certificate is in use, the newest first.
     pub replaces: Vec<Line>,
@@ -142,7 +143,8 @@ impl Certificate {
         Terms::from_uris(&self.uris())
     }
 
-    /// Whether this is the certificate of a cluster's issuer, which renews and revokes on behalf of its own issuer.
+    /// Whether this is the certificate of a cluster's issuer, which renews and revokes certificates on behalf of the CA
+    /// that signed it.
     pub fn is_delegate(&self) -> bool {
         self.is_ca
             && self.name.strip_prefix("CN=").is_some_and(|name| name.starts_with(ISSUER_NAME))

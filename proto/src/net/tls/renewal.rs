@@ -24,7 +24,7 @@ use crate::{
     rpc::{self, certificates_client::CertificatesClient},
 };
 
-/// The subdirectory with the host's other certificates. Its servers renew them, and need no access to their keys.
+/// The subdirectory with the host's other certificates. The host's servers renew these certificates without access to their keys.
 pub const COMPANIONS_DIR: &str = "companions";
 
 const TIMEOUTS: CallTimeouts =
@@ -44,7 +44,8 @@ pub struct CertificateFile {
 }
 
 impl CertificateFile {
-    /// The readable certificates of a TLS directory, its own last. Renewing that one closes the process's connections.
+    /// The readable certificates of a TLS directory. The process's own certificate comes last, because renewing it
+    /// closes the process's connections.
     pub fn all_in(directory: &Path) -> Vec<Self> {
         let companions = fs::read_dir(directory.join(COMPANIONS_DIR)).into_iter().flatten();
         let companions = companions.flatten().map(|entry| entry.path());
@@ -59,7 +60,7 @@ impl CertificateFile {
         Some(Self { path, chain, bytes })
     }
 
-    /// Whether something else maintains the file, as the host's servers or Kubernetes do.
+    /// Whether the file is a symlink, which means that another process, such as a server of the host or Kubernetes, maintains it.
     pub fn is_link(&self) -> bool {
         self.path.is_symlink()
     }
@@ -86,7 +87,7 @@ impl CertificateFile {
         }
         let old = fs::metadata(&self.path)?;
         let prepare = &|file: &File| {
-            // Only root can keep another user's ownership, and a certificate is normally readable by all.
+            // Ignore a failure: only root can set another user as the owner, and a certificate is normally readable by all.
             fchown(file, Some(old.uid()), Some(old.gid())).ok();
             file.set_permissions(old.permissions())
         };
@@ -95,8 +96,9 @@ impl CertificateFile {
         atomic_file::replace(&self.path, pem, Options { temporary, prepare, ..Options::default() })
     }
 
-    /// Keeps a client's directory usable for QEMU, which validates its own certificate against `ca-cert.pem` alone.
-    /// That needs the issuer, and the copy of the root that permits one. No key gains trust that it did not have.
+    /// Adds the cluster's issuer to a client's `ca-cert.pem`, with the copy of the root certificate that permits an
+    /// issuer. QEMU needs both, because it validates its own certificate against that file alone. No key gains trust
+    /// that it did not have.
     fn complete_authorities(&self, renewed: &[Certificate], offered: &str) -> io::Result<()> {
         let is_client = self.path.ends_with(key_pair_files(Role::Program)[0]);
         let file = Self::read(self.directory().join(CA_FILE));
@@ -141,7 +143,7 @@ impl CertificateFile {
         credentials: &Credentials,
         meta: &MetaClient,
     ) -> Result<Certificate, RenewalError> {
-        // A renewal that cannot be stored would only grow the Raft log.
+        // Check write access first, because a renewal that cannot be stored would only grow the Raft log.
         rustix::fs::access(self.directory(), rustix::fs::Access::WRITE_OK)
             .map_err(io::Error::from)?;
         let rpc::CertificateChain { pem, trusted } =
@@ -178,7 +180,7 @@ pub enum RenewalError {
 /// The schedule of one process's renewals and reports.
 pub struct Renewer {
     credentials: Credentials,
-    /// When each line was last reported, and with which users.
+    /// When each line of renewals was last reported, and the ids of the servers that used the certificate then.
     reported: BTreeMap<Line, (Instant, BTreeSet<String>)>,
     /// Set after a failed round.
     retry_at: Option<Instant>,
@@ -225,7 +227,8 @@ impl Renewer {
             Some(Instant::now() + Duration::from_secs(self.pause_seconds.unsigned_abs()));
     }
 
-    /// Lets the cluster list and revoke a certificate from the offline CA, and stop the lines that it replaces.
+    /// Reports a certificate to the cluster. The cluster can then list and revoke it even if the offline CA issued it,
+    /// and stop renewing the certificates that it replaces.
     async fn report(&mut self, file: &CertificateFile, meta: &MetaClient) {
         let line = file.chain[0].line();
         let users = self.credentials.users();

@@ -15,7 +15,7 @@ use super::{
     lineage::{Line, is_replacement_entry},
 };
 
-/// The size of all lists that a cluster stores, in PEM.
+/// Maximum total size of the revocation lists that a cluster stores, in PEM.
 pub const PUBLISHED_BYTES_MAX: usize = 512 << 10;
 
 /// One revocation list.
@@ -112,7 +112,7 @@ impl Revocations {
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         let mut parsed = Self::default();
-        // A DER sequence of 128 bytes or more, which no text starts like.
+        // These bytes start a DER sequence of 128 bytes or more. No PEM text starts with them.
         if let [0x30, 0x81..=0x84, ..] = bytes {
             match Certificate::parse(bytes) {
                 Some(certificate) => parsed.authorities.push(certificate),
@@ -145,7 +145,7 @@ impl Revocations {
         self.entries.is_empty()
     }
 
-    /// Adds the certificates of possible issuers, which reveal the lists that others make redundant.
+    /// Adds the certificates of possible issuers. A list can be dropped as redundant only once its signer is known.
     #[must_use]
     pub fn with_authorities(self, authorities: &[Certificate]) -> Self {
         let mut known = Self { entries: Vec::new(), authorities: authorities.to_vec() };
@@ -184,7 +184,7 @@ impl Revocations {
             || self.entries.iter().any(|own| own.list.der == entry.list.der)
     }
 
-    /// The lists that add something to `other`.
+    /// The lists that `other` does not already cover.
     #[must_use]
     pub fn missing_from(&self, other: &Self) -> Self {
         let mut missing = self.clone();
@@ -260,7 +260,8 @@ impl Revocations {
         })
     }
 
-    /// Whether any member of the line of the first certificate is revoked, or of the line of its host or admin.
+    /// Whether a list revokes any certificate in the leaf's line of renewals, or in the host's or admin's line that the
+    /// leaf's terms name.
     fn revokes_line(&self, chain: &[Certificate], known: &[&Certificate]) -> bool {
         let Some(leaf) = chain.first().filter(|leaf| !leaf.is_ca) else { return false };
         let terms = leaf.terms();

@@ -102,7 +102,7 @@ impl Credentials {
     /// Fails if the peer's certificate is rejected. A rejection by the peer shows in the first read.
     pub async fn connect(&self, io: impl Transport) -> io::Result<Stream> {
         let material = self.material();
-        // The verifier ignores the name, and an address sends no SNI.
+        // The verifier ignores the server name. Use an IP address as the name, so that no SNI is sent.
         let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
         let connector = TlsConnector::from(Arc::clone(&material.client));
         let mut tls =
@@ -120,7 +120,7 @@ impl Stream {
         Self { io: Box::new(io), trust: Trust::Trusted }
     }
 
-    /// Gives a peer without a certificate the verdict of [`Users`](crate::users::Users).
+    /// Trusts or denies a peer without a certificate according to `verdict`, which comes from [`Users`](crate::users::Users).
     ///
     /// # Errors
     ///

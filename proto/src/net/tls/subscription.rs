@@ -18,14 +18,14 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Replaces [`INTERVAL`] while a server's clients are waiting for its first answer.
+/// Replaces [`INTERVAL`] until the cluster first answers a server, because the server accepts no TLS connections before then.
 const FIRST_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between refreshes of the meta nodes' addresses, and between offers of lists that the cluster left out.
 const REFRESH: Duration = Duration::from_secs(30);
 const TIMEOUTS: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(7) };
 
-/// What a subscribed process does.
+/// The kind of process that subscribes to the revocation lists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Subscriber {
@@ -126,7 +126,8 @@ impl Follower {
         while subscription.strong_count() > 0 {
             let Progress { subscriber, has_answer } = *progress.borrow();
             let is_reported = match subscriber {
-                // A short command would be gone before anyone could act on a finding.
+                // Report a client only after it has run for a while. A short command would exit before anyone could act
+                // on a health finding.
                 Subscriber::Client => started.elapsed() >= INTERVAL,
                 Subscriber::Gateway => true,
                 Subscriber::Chunkserver => false,
@@ -181,7 +182,7 @@ impl Follower {
         Ok(true)
     }
 
-    /// Returns earlier publications to a cluster whose metadata was restored from before them.
+    /// Publishes the revocation lists that this process received earlier but the cluster now lacks, as after a metadata restore.
     async fn offer_missing(&self) {
         let Some(published) = &self.published else { return };
         let missing = self.credentials.received().missing_from(published);

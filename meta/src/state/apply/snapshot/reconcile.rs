@@ -12,7 +12,8 @@ use crate::state::{
     snapshot::{CloneRow, Ranges, SnapshotKey, SnapshotRow, TableReport},
 };
 
-/// Drops the cuts that were in progress when a backup was taken. One that reached its segments is recovered from them.
+/// Drops the snapshot cuts that were in progress when the metadata was backed up. If such a snapshot reached its
+/// segments, the primaries' reports recover it later.
 pub(in crate::state::apply) fn begin_restore(state: &mut ClusterState) {
     let tables = &mut state.snapshots;
     for (id, cut) in tables.cuts.iter().map(|(&id, cut)| (id, cut.clone())).collect::<Vec<_>>() {
@@ -67,7 +68,7 @@ fn take_snapshots(step: &mut Step<'_>, report: &TableReport) {
     step.put_segment(record);
 }
 
-/// Adds a segment to a snapshot, whose row is created if the metadata has forgotten it.
+/// Adds segment `index` to a snapshot. Creates the snapshot's row if the metadata has none.
 fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
     if !step.state.snapshots.rows.contains(&key) {
         let row = SnapshotRow {
@@ -96,7 +97,8 @@ fn take_origin(step: &mut Step<'_>, report: &TableReport) {
         (Origin::Flattened, Some(CloneRow { restored: true, .. })) => {
             access::flatten(step, volume, REPAIR);
         }
-        // The segment lost its table in a salvage. The other segments still inherit.
+        // A forced recovery from a damaged replica lost this segment's version table. The other segments still inherit
+        // from the parent.
         (Origin::Flattened, Some(_)) => edit_segments(step, volume, |other, set| {
             if other == index {
                 set.origin = Origin::Flattened;

@@ -49,7 +49,7 @@ fn take_lock(step: &mut Step<'_>, key: SnapshotKey, session: SessionId) {
     crate::state::apply::clients::invalidate(step.state, key.volume);
 }
 
-/// Attaches and takes the lock in one step. This resumes a rollback, or begins one that cannot be undone.
+/// Attaches the volume and takes its rollback lock in one step. This resumes a rollback, or begins one without an undo snapshot.
 pub(super) fn attach(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outcome {
     guards::refuse(step.state, key.volume, "rolled back")?;
     let earlier = step.state.snapshots.rollbacks.get(&key.volume).map(|row| row.session);
@@ -143,11 +143,12 @@ pub(in crate::state::apply) fn remove_job(step: &mut Step<'_>, volume: VolumeId)
     }
 }
 
-/// Unlocks a volume as it is, and fences the rollback. The undo snapshot becomes an ordinary one.
+/// Unlocks a volume even if it is partly overwritten, and fences the rollback's session. The undo snapshot becomes an
+/// ordinary snapshot.
 pub(in crate::state::apply) fn force_unlock(step: &mut Step<'_>, volume: VolumeId) {
     let Some(lock) = step.state.snapshots.rollbacks.remove(&volume) else { return };
     step.state.jobs.rows.remove(&volume);
-    // The session is unknown if it has already ended.
+    // Ignore the error: detaching fails if the session has already ended.
     drop(attachments::detach(step, lock.session, true));
     let label = step.state.snapshot_label(SnapshotKey { volume, id: lock.snapshot });
     note(step, "operator", label, "rollback ended by force; the volume may be partly overwritten");

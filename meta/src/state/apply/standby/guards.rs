@@ -17,7 +17,7 @@ use crate::state::{
     standby::{Phase, Role, SNAPSHOT_ALIAS, StandbyRow},
 };
 
-/// Fails if `volume` is a standby. `action` completes "cannot be".
+/// Fails if `volume` is a standby. `action`, such as "written", follows "cannot be" in the error message.
 pub(crate) fn refuse(state: &ClusterState, volume: VolumeId, action: &str) -> Result<(), Rejected> {
     if state.standby(volume).is_none() {
         return Ok(());
@@ -58,7 +58,8 @@ pub(super) fn complete(state: &ClusterState, volume: VolumeId) -> Result<Snapsho
     snapshot::readable(state, key).map(|_| key)
 }
 
-/// Admits an attachment of the live volume. Returns the snapshot that it gets instead, or 0.
+/// Checks whether `args` may attach the live volume. Returns the id of the snapshot to attach instead, as for a reader
+/// of a standby, or 0 for the live volume.
 pub(crate) fn admit(
     state: &ClusterState,
     volume: VolumeId,
@@ -99,7 +100,7 @@ pub(super) fn check_role(
     } else if state.jobs.rows.contains(&volume) || state.snapshots.rollbacks.contains(&volume) {
         "it has an unfinished job; see `tidewater job list`".to_owned()
     } else if state.snapshots.ancestors(volume).count() >= snapshot::DEPTH_MAX {
-        // A promotion must be able to clone it.
+        // Promoting the standby later may need to clone the volume, which adds an ancestor.
         "it has too many ancestors; flatten it first".to_owned()
     } else {
         return Ok(());
@@ -108,7 +109,7 @@ pub(super) fn check_role(
     Err(Rejected::conflict(format!("cannot demote volume {name:?}: {problem}")))
 }
 
-/// Only the follower knows when a dirty standby is complete, so only one of `followers` may snapshot it.
+/// Lets only a session in `followers` snapshot a dirty standby, because only the follower knows when its update is complete.
 pub(crate) fn check_snapshot(
     state: &ClusterState,
     volume: VolumeId,
@@ -143,7 +144,8 @@ pub(crate) fn check_not_held(state: &ClusterState, key: SnapshotKey) -> Result<(
     )))
 }
 
-/// Whether `reader` has a backup that its volume held earlier. Its holder's next process replaces it.
+/// Whether `reader` is attached to a backup snapshot that an update or a promotion of the standby has superseded. The
+/// next process of the same holder replaces such an attachment.
 pub(crate) fn is_superseded(state: &ClusterState, reader: &AttachmentRow) -> bool {
     let row = state.snapshots.rows.get(&SnapshotKey { volume: reader.volume, id: reader.snapshot });
     state.policies.standbys.rows.contains(&reader.volume)

@@ -174,7 +174,7 @@ fn check_member(state: &ClusterState, commit: &Commit) -> Result<(), Rejected> {
     }
 }
 
-/// A member leaves a group only when the source's group no longer includes it.
+/// Fails if `commits` omit a standby of their group, unless the source's group no longer includes that standby's source volume.
 fn check_group(
     state: &ClusterState,
     commits: &[Commit],
@@ -213,7 +213,7 @@ fn commit(step: &mut Step<'_>, commits: &[Commit], id: u64) -> Outcome {
         let every_ms = before.and_then(|row| row.every_ms);
         if check_follows(step.state, volume, &source).is_err() {
             note(step, volume, format!("demoted; follows {}", label(&source)));
-            // The volume's own backups end here, and must not be reported as overdue.
+            // A demoted volume is no longer backed up, so its backups must not be reported as overdue.
             step.state.policies.backups.rows.remove(&volume);
         }
         let held = Some(Held { backup, snapshot: id, session });
@@ -232,7 +232,8 @@ fn commit(step: &mut Step<'_>, commits: &[Commit], id: u64) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// A standby may have been promoted and written since the metadata was backed up, so no follower may overwrite it.
+/// Marks every standby as unverified, so that no follower overwrites it. A standby may have been promoted and written
+/// since the metadata was backed up.
 pub(super) fn begin_restore(state: &mut ClusterState) {
     let rows = &mut state.policies.standbys.rows;
     for id in rows.keys().copied().collect::<Vec<_>>() {

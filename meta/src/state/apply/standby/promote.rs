@@ -17,7 +17,7 @@ use crate::state::{
     table::Table,
 };
 
-/// Names in one request.
+/// Maximum number of standby names in one promotion request.
 const NAMES_MAX: usize = 1_024;
 
 pub(super) fn run(step: &mut Step<'_>, names: &[String], force: bool) -> Outcome {
@@ -51,7 +51,8 @@ fn check(state: &ClusterState, id: VolumeId, force: bool) -> Result<(), Rejected
     }
 }
 
-/// Members of the source's group can hold different backups if one of them was in the trash, or was created alone.
+/// Fails if standbys of one source group hold different points in time. This can happen if one standby was in the
+/// trash, or was created separately.
 fn check_same_time(state: &ClusterState, ids: &BTreeSet<VolumeId>) -> Result<(), Rejected> {
     let held = ids.iter().filter_map(|&id| {
         let StandbyRow { source, held, .. } = state.standby(id)?;
@@ -95,7 +96,8 @@ fn promote(step: &mut Step<'_>, id: VolumeId, row: StandbyRow) {
     step.state.policies.standbys.rows.insert(id, row);
 }
 
-/// Retires a volume, and gives its name and settings to a clone of its snapshot. No quota may prevent that.
+/// Renames the volume of `parent` as retired, and gives its name and settings to a new clone of `parent`. Skips the
+/// quota checks, because a quota must not prevent a promotion.
 fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<VolumeId> {
     let old = parent.volume;
     let size_bytes = step.state.snapshots.rows.get(&parent)?.size_bytes;
@@ -117,7 +119,7 @@ fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<Volume
     }
     let ClusterState { snapshots, policies, erasure, migrations, failover, .. } = &mut *step.state;
     snapshots.clones.insert(new, CloneRow { parent, restored: false });
-    // The retired volume still stores the data, so it keeps the settings that place it.
+    // The retired volume still stores the data, so the settings that control data placement are copied instead of moved.
     copy_row(&mut policies.limits.rows, old, new);
     copy_row(&mut policies.tiering.volumes, old, new);
     copy_row(&mut policies.tiering.owners, old, new);
