@@ -29,7 +29,7 @@ const QUICK_SECONDS: u64 = 5;
 const QUICK_LIMIT_SECONDS: u64 = 2;
 const QUICK_PREFILL_BYTES: u64 = 1 << 30;
 const QUICK_JOURNAL_BYTES: u64 = 32 << 20;
-/// Longest run that writes a set amount.
+/// Time limit of a run that writes a fixed amount of data.
 const TIME_LIMIT: Duration = Duration::from_mins(10);
 const QUICK_TIME_LIMIT: Duration = Duration::from_secs(20);
 const REPEAT: u32 = 3;
@@ -38,10 +38,10 @@ const QUICK_KILLS: usize = 5;
 /// How long all meta nodes are dead.
 const OUTAGE: Duration = Duration::from_mins(1);
 const QUICK_OUTAGE: Duration = Duration::from_secs(10);
-/// How often a server becomes slow.
+/// Number of times that the slow-server benchmark slows a server down.
 const SLOW: usize = 5;
 const QUICK_SLOW: usize = 1;
-/// Pairs of windows, without and with a rebuild, of each load.
+/// Number of window pairs measured for each load. A pair has one window without a rebuild and one with a rebuild.
 const PAIRS: usize = 10;
 const QUICK_PAIRS: usize = 2;
 /// Duration of each rebuild measurement window.
@@ -281,7 +281,7 @@ fn ratios(
     Ok(())
 }
 
-/// Kills under a small load.
+/// Runs the benchmarks that kill processes under a small load.
 fn kills(args: &Args, plan: &BenchmarkPlan, report: &mut Report) -> anyhow::Result<()> {
     let kills = args.kills.unwrap_or(args.either(KILLS, QUICK_KILLS));
     let outage = args.either(OUTAGE, QUICK_OUTAGE);

@@ -18,7 +18,7 @@ const CASES: &str = "cases";
 const CEPH: &str = "ceph";
 const RELEASE: &str = "release";
 const PEER: &str = "peer";
-/// The jobs of those comparisons, without another store.
+/// The name that selects the comparison jobs on Tidewater alone, without another store.
 const ALONE: &str = "alone";
 
 /// A benchmark other than a throughput job.
@@ -30,7 +30,7 @@ pub enum Scenario {
     Memory,
     /// Kills of a chunkserver that leads segments.
     KillsPrimary,
-    /// Kills of a chunkserver that leads none.
+    /// Kills of a chunkserver that is the primary of no segment.
     KillsSecondary,
     /// Kills of the meta leader.
     MetaLeader,
@@ -108,7 +108,7 @@ pub struct BenchmarkPlan {
     pub alone: bool,
     /// Limit cases.
     pub cases: Vec<Case>,
-    /// The disk's limits, before and after.
+    /// Whether to measure the raw disk's limits before and after the jobs.
     pub limits: bool,
     /// Jobs over NBD, the sustained one excepted.
     pub nbd: Vec<&'static str>,
@@ -161,18 +161,18 @@ impl BenchmarkPlan {
         })
     }
 
-    /// Faults under a small load, on one cluster.
+    /// The selected faults that share one cluster under a small load.
     pub fn kills(&self) -> Vec<Scenario> {
         let own = [Scenario::Rebuild, Scenario::SlowServer];
         self.faults.iter().copied().filter(|fault| !own.contains(fault)).collect()
     }
 
-    /// Whether a chunkserver is slow, on a cluster of its own.
+    /// Whether to run the slow-chunkserver benchmark, which starts its own cluster.
     pub fn slow_server(&self) -> bool {
         self.faults.contains(&Scenario::SlowServer)
     }
 
-    /// Whether a chunkserver is lost for good, on a cluster of its own.
+    /// Whether to run the rebuild benchmark, which starts its own cluster and loses a chunkserver permanently.
     pub fn rebuild(&self) -> bool {
         self.faults.contains(&Scenario::Rebuild)
     }

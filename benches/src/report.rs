@@ -17,7 +17,7 @@ use crate::{
     targets::{Target, TargetOutcome, Unit, at_most, target},
 };
 
-/// Memory of a chunkserver under load, MiB.
+/// Target for the peak memory of a chunkserver under load, in MiB.
 const MEMORY_MOST_MIB: f64 = 512.0;
 /// Consumers below this percentage of CPU time are omitted.
 const SHOWN_PERCENT: f64 = 1.0;
@@ -66,7 +66,7 @@ pub struct Report {
     pub nbd: Vec<Job>,
     /// Mixes through the library.
     pub library: Vec<Figures>,
-    /// Idle, memory, faults, rebuild.
+    /// The other results: idle CPU use, memory, faults and rebuild.
     pub rows: Vec<Row>,
 }
 

@@ -23,14 +23,14 @@ use crate::{
 const VOLUME: &str = "bench";
 /// The filled volume, if [`VOLUME`] is a clone.
 const PARENT: &str = "parent";
-/// Default size of the part that is written before the first job, and that the jobs stay in.
+/// Default size of the volume's filled part. It is written before the first job, and jobs access only this part.
 pub const FILLED_BYTES: u64 = 4 << 30;
 /// The filled part has at least this many segments, so that every server can be a primary.
 const SEGMENTS_MIN: u64 = 4;
 const REPLICAS: u32 = 3;
-/// Ratio of a device to the filled part. It leaves room for the space that overwrites use for a while.
+/// A device's size as a multiple of the filled part. The excess covers the space that overwrites use temporarily.
 const DEVICE_TIMES: u64 = 4;
-/// Even for a small volume, the mixed slots then reach their usual limit.
+/// Minimum device size, so that the store may use its usual number of mixed slots even with a small volume.
 const DEVICE_BYTES_MIN: u64 = 16 << 30;
 /// A run begins once the machine is quiet, or after this time.
 const QUIET_WAIT_SECONDS: u32 = 10;
@@ -118,14 +118,14 @@ impl Scene {
             ..ClusterSpec::default()
         };
         if setup.is_indirect {
-            // A clone has the second gateway, because the first one fills the parent.
+            // A clone is served by the second gateway, because the first gateway only fills the parent.
             let gateway = Daemon::Gateway(usize::from(setup.is_clone));
             let variable = ("TIDEWATER_DIRECT_READS".to_owned(), "0".to_owned());
             spec.variables.insert(gateway, vec![variable]);
         }
         let mut cluster = Cluster::start(spec)?;
         let filled = if setup.is_clone { PARENT } else { VOLUME };
-        // The cluster may run another release, whose leader accepts only its own management calls.
+        // Use the cluster's own binary as the CLI, because a meta leader accepts management calls only from its own release.
         let cli = setup.binary.clone().map_or_else(tidewater_launcher::binary, Ok)?;
         let (size, replicas) = ((2 * filled_bytes).to_string(), REPLICAS.to_string());
         run_cli(

@@ -43,7 +43,7 @@ pub fn measure(segments: u32, blocks: usize, parent: Option<PathBuf>) -> anyhow:
         chunkservers: 1,
         segment_bytes: SEGMENT_BYTES,
         devices: vec![DeviceSpec { capacity_bytes: 2 * stored_bytes, ..DeviceSpec::default() }],
-        // The checksums match no data.
+        // Disable the scrub, because the synthetic checksums match no data.
         scrub_bytes_per_second: Some(0),
         parent,
         ..ClusterSpec::default()

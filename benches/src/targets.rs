@@ -25,7 +25,7 @@ pub struct Target {
     pub versus_ceph: Option<f64>,
 }
 
-/// The job that runs for longer than the journal lasts.
+/// The write job that runs long enough to fill the journal.
 pub const SUSTAINED: &str = "sustained-randwrite-4k-qd32";
 /// Share of the last release's throughput that every job must keep.
 pub const KEPT_FROM_RELEASE: f64 = 0.9;

@@ -69,7 +69,7 @@ pub(super) struct Pair {
     iops: Option<Ratio>,
     /// Lowest and highest throughput ratio within one round.
     range: (f64, f64),
-    /// For a mixed job, that of reads or writes, whichever is worse.
+    /// The ratio of p99 latencies. A mixed job uses the read ratio or the write ratio, whichever is worse.
     p99_us: Option<Ratio>,
     /// Includes the load generator, because other stores run their client inside fio.
     cpu_us: Option<Ratio>,
@@ -78,7 +78,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Compares runs that are listed by round. Deferred work is included.
+    /// Compares two stores' runs, each listed in round order. The figures include the work that a store deferred.
     pub(super) fn new(name: &str, ours: &[Turn], theirs: &[Turn], goals: Goals) -> Self {
         let charged =
             [ours, theirs].map(|turns| turns.iter().map(Turn::charged).collect::<Vec<_>>());
@@ -185,7 +185,7 @@ impl Comparison {
         format!("{}\n{}\n{lines}\n", self.title, self.header)
     }
 
-    /// Each missed target as name, ratio, target and share of the target.
+    /// Returns each missed target as four cells: name, measured ratio, target, and the ratio divided by the target.
     pub(crate) fn missed(&self) -> Vec<[String; 4]> {
         let mut missed = Vec::new();
         for pair in &self.pairs {

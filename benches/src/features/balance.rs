@@ -60,7 +60,7 @@ pub(crate) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let parts = if args.only.is_empty() { Part::value_variants() } else { &args.only };
     println!("{}", table::header(&RESULTS[..2]));
-    // The round comes first, so that the peak memory is its own.
+    // The planning round runs first, so that the other parts do not inflate its peak memory.
     for part in Part::value_variants().iter().filter(|part| parts.contains(part)) {
         match part {
             Part::Round => round(args.volumes as usize, f32::from(args.load) / 100.0)?,
@@ -155,8 +155,8 @@ fn large_cluster(volumes: usize, load: f32, timeline: &Timeline) -> balancer::Cl
     }
 }
 
-/// The first round can use up its handovers and then plans no copies, so rounds are repeated, each on the result of
-/// the last, and the slowest counts.
+/// Measures several planning rounds, each on the result of the previous one, and reports the slowest. One round is not
+/// enough, because the first can reach its handover limit and then plans no copies.
 fn round(volumes: usize, load: f32) -> anyhow::Result<()> {
     const ROUNDS: usize = 8;
     let timeline = Timeline::predictive(INTERVAL_SECONDS, Some(DAY_STEPS), []);
@@ -213,8 +213,8 @@ fn finish(load: &mut contention::Load) -> anyhow::Result<contention::Report> {
     Ok(report)
 }
 
-/// Two volumes with one primary turn busy at once in a new cluster. The server counts as relieved from the first
-/// second after which neither misses its SLO again.
+/// Overloads a server that is the primary of two volumes, in a new cluster. Measures the time until neither volume
+/// misses its SLO again.
 fn relief() -> anyhow::Result<()> {
     const ONSET: usize = 15;
     const END: usize = ONSET + 90;
@@ -242,8 +242,8 @@ fn relief() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The pause of one handover is the slowest request that overlaps it. One reader and one writer each send a request
-/// every 10 ms. Equally long windows between the handovers show what the machine adds.
+/// Measures the client pause of a handover, as the latency of the slowest request that overlaps it. One reader and one
+/// writer each send a request every 10 ms. Equally long windows without a handover give the baseline.
 fn pause(handovers: u32) -> anyhow::Result<()> {
     const BYTES: u64 = 4 << 20;
     const GAP: Duration = Duration::from_millis(100);

@@ -145,7 +145,7 @@ async fn reads(
             volume.write_at(offset, vec![2; BLOCK as usize]).await?;
         }
     }
-    // The first pass warms the caches. Alternating the others cancels drift.
+    // The first pass only warms the caches. The later passes alternate between the volumes, to cancel out drift.
     let mut sums = [0.0; 2];
     for pass in 0..3 {
         for (sum, volume) in sums.iter_mut().zip([&plain, &layered]) {
@@ -163,8 +163,8 @@ async fn reads(
     Ok(())
 }
 
-/// The hold of one cut is the slowest write that overlaps it. The writes are discards of a hole, so that the figure
-/// does not include a copy.
+/// Measures how long a snapshot holds writes, as the latency of the slowest write that overlaps it. The writes are
+/// discards of a hole, so that the figure includes no copy-on-write.
 async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
     let volume = create(cluster, "wide", segments * SEGMENT_BYTES).await?;
     fill(&volume, SEGMENT_BYTES, BLOCK).await?;
@@ -201,8 +201,8 @@ async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Discards 4 GiB volumes that read as 64 MiB of data followed by holes. A new clone must also place its first
-/// segment, which the other two kinds have done before the measurement.
+/// Measures discards of 4 GiB volumes that read as 64 MiB of data followed by holes: a plain volume, a written clone
+/// and a new clone. Only the new clone's time includes placing its first segment.
 async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
     const SIZE: u64 = 4_096 * MIB;
     let filled = async |name: &str| {

@@ -1,4 +1,4 @@
-//! Measures tiering: read latency on hard disks with one arm, the speed of a guess, and the cost of heat tracking.
+//! Measures tiering: read latency on hard disks with one arm, the speed of prefetching, and the cost of heat tracking.
 
 use std::{
     fs::File,
@@ -68,7 +68,7 @@ fn latency(path: &Path, args: &Args) -> anyhow::Result<()> {
     let Excerpt { requests, chunks, .. } =
         Excerpt::new(&trace, count, usize::MAX, Duration::from_millis(args.gap_ms));
     let means = side_by_side([Tiering::Off, Tiering::Reacting, Tiering::Predicting], |tiering| {
-        // Without moves there is nothing to learn, so a sample suffices, and ends no later than the other runs.
+        // With tiering off, the policy learns nothing, so that run replays only a sample and does not outlast the others.
         let sample: Vec<_> = requests[requests.len() / 2..].iter().step_by(4).copied().collect();
         let is_off = tiering == Tiering::Off;
         let found =
@@ -90,8 +90,8 @@ fn latency(path: &Path, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures how soon a guess serves a read. Chunks are read in fixed pairs but the pairs in random order, so only
-/// the first read of a pair can trigger the guess of the second.
+/// Measures how soon a prefetched chunk (a guess) serves a read. Chunks are read in fixed pairs, and the pairs in
+/// random order, so only the first read of a pair can trigger the prefetch of the second chunk.
 fn first_hit() -> anyhow::Result<()> {
     const PAIRS: u64 = 128;
     const PAIR_GAP_US: u64 = 120_000;

@@ -24,7 +24,7 @@ pub(super) struct Activation {
     pub(super) epoch: Epoch,
     /// The other members, with the time of each one's last message.
     others: BTreeMap<ReplicaId, Time>,
-    /// The last progress of each saturated link to a member.
+    /// For each member with a saturated link, the time when that link last made progress.
     link_progress: BTreeMap<ReplicaId, Time>,
     answers: BTreeMap<ReplicaId, Answer>,
     fetching: Option<Fetching>,
@@ -81,7 +81,7 @@ impl Activation {
         self.link_progress.insert(peer, progress_at);
     }
 
-    /// How long a member has been silent, apart from its wait for a saturated link.
+    /// How long a member has been silent, excluding the time in which its saturated link was making progress.
     fn silence(&self, member: ReplicaId, timing: &Timing, now: Time) -> Duration {
         let progress_at = self.link_progress.get(&member).copied().unwrap_or_default();
         timing.unanswered(self.others[&member], progress_at, now)
@@ -244,7 +244,7 @@ impl<P: Clone> ActivationHandler<'_, P> {
         at == last
     }
 
-    /// Returns the state in which the primary serves its epoch. `lease_numbers` is the last lease request that it used.
+    /// Returns the primary's state for serving its epoch. `lease_numbers` is the number of its last lease request.
     pub(super) fn finish(self, lease_numbers: u64) -> Serving<P> {
         let Self { activation, log, record, .. } = self;
         let last = log.entries.last();
@@ -275,8 +275,8 @@ impl<P: Clone> ActivationHandler<'_, P> {
 }
 
 impl<P: Clone> Replica<P> {
-    /// While this primary's epoch or token is not active yet: the epoch, and a positive count that grows as the log tail
-    /// is transferred.
+    /// Returns the epoch and a positive progress counter that grows as the log tail is transferred. Returns `None`
+    /// unless this replica is a primary whose epoch or token is not active yet.
     pub(crate) fn activation_steps(&self) -> Option<(Epoch, u64)> {
         match &self.role {
             Role::Activating(a) => {

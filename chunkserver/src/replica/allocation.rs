@@ -37,7 +37,7 @@ pub(super) struct NewChunks<P> {
     /// Writes waiting for an allowance, oldest first.
     crowded: VecDeque<PendingWrite<P>>,
     shortage: Shortage,
-    /// When a write first asked for an eviction, since every member last had room.
+    /// When the primary first asked meta to evict a full replica. Cleared once every member has room again.
     eviction_asked_at: Option<Time>,
     eviction_repeated_at: Option<Time>,
 }
@@ -98,7 +98,7 @@ impl<P> NewChunks<P> {
 }
 
 impl<P> Serving<P> {
-    /// Whether the primary's `own` room matches, or the room of a peer that commits require.
+    /// Whether `matches` accepts the primary's `own` room, or the room of any peer that commits require.
     fn any_room(&self, own: Room, matches: impl Fn(Room) -> bool) -> bool {
         self.required().any(|(_, peer)| matches(peer.room)) || matches(own)
     }
@@ -134,7 +134,7 @@ impl<P: Clone> RequestHandler<'_, P> {
             self.serving.any_room(self.room, |room| !room.is_low() && !room::is_ample(room));
         let timeout = match ample {
             2.. if !is_another_filling => self.timing.crowded(),
-            // The server may have nothing else to evict, so the refusal must not take long.
+            // In a set of two, meta can only evict other segments' replicas. There may be none, so the timeout is short.
             1 if self.rooms().count() == 2 => self.timing.shortage_hold(),
             _ => return Refusal::NoSpace,
         };
@@ -142,12 +142,12 @@ impl<P: Clone> RequestHandler<'_, P> {
             return Refusal::NoSpace;
         };
         let asked_at = &mut self.serving.new_chunks.eviction_asked_at;
-        // After a request that had no effect, writes fail at once for a while. Then the primary asks again.
+        // If an eviction request had no effect, writes fail at once for a while. Then the primary requests another eviction.
         asked_at.take_if(|at| self.now.since(*at) >= timeout + self.timing.crowded());
         if self.now.since(*asked_at.get_or_insert(self.now)) >= timeout {
             return Refusal::NoSpace;
         }
-        // This rate limit is separate, so that a stream of writes cannot delay the removal of a silent member.
+        // Evictions have their own rate limit, so that a stream of writes cannot delay the removal of a silent member.
         let repeated_at = &mut self.serving.new_chunks.eviction_repeated_at;
         if repeated_at.is_none_or(|at| self.now.since(at) >= self.timing.repeat) {
             *repeated_at = Some(self.now);

@@ -233,8 +233,8 @@ impl<P: Clone> OutgoingTransferHandler<'_, P> {
         }
     }
 
-    /// Sends committed entries, then requests a turn for the next chunk, or ends the transfer if none is
-    /// left.
+    /// Sends committed entries, then asks the rate limiter for a turn to read the next chunk. Ends the transfer if no
+    /// chunk is left.
     fn progress(&mut self, learner: ReplicaId) {
         self.flow_handler().push(learner);
         let at = self.log.committed();
@@ -247,7 +247,7 @@ impl<P: Clone> OutgoingTransferHandler<'_, P> {
         let Part::Copies(copy) = &mut peer.part else { return };
         // Until the learner accepts entries again, sending the end would only trigger another resend.
         let has_room = copy.lacks.is_none_or(|at| acknowledged > at || peer.sent <= at);
-        // The learner must be sent all entries that the next image or the end covers.
+        // The next image, or the end of the transfer, must wait until all the entries that it covers have been sent.
         let lags = peer.sent < copy.cap;
         if !copy.begun || copy.reading.is_some() || copy.ending.is_some() || lags {
             return;
@@ -326,8 +326,8 @@ impl<P: Clone> OutgoingTransferHandler<'_, P> {
             return false;
         }
         peer.part = Part::Follows;
-        // The next entries use another connection, and would overtake those in flight. They therefore start after
-        // the last entry that the learner is known to have.
+        // Later entries use another connection, and could overtake the transfer's entries that are still in flight.
+        // Sending therefore resumes after the last entry that the learner is known to have.
         peer.sent = peer.sent.min(peer.acknowledged().max(at.sequence));
         peer.flow.again_at_once();
         let sent = peer.sent;

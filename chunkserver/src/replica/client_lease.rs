@@ -32,7 +32,7 @@ impl ClientLease {
         self.leased_until = now.after(LEASE);
     }
 
-    /// Must be called when the token rises.
+    /// Marks the leases granted so far as belonging to an older token. Must be called when the fencing token increases.
     pub(super) fn fence(&mut self) {
         self.fenced_at = self.leased_until;
     }

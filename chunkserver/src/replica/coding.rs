@@ -36,8 +36,8 @@ pub enum CodingEvent<P> {
         /// Chunks that the base contains.
         chunks: Range<u32>,
     },
-    /// Replaces a reference with the data that it refers to. The reply is `Done`, a refusal, or `Differs` if the
-    /// chunk no longer refers to `base`.
+    /// Turns a coded chunk back into a replicated one by writing its data. The reply is `Done`, a refusal, or `Differs`
+    /// if the chunk no longer refers to `base`.
     Thaw {
         /// Identifies the thaw in its reply.
         id: RequestId,
@@ -52,7 +52,7 @@ pub enum CodingEvent<P> {
     ThawEnded {
         /// Chunk within the segment.
         chunk: u32,
-        /// The reply for the requests that still wait. With `None`, they ask for another thaw.
+        /// The refusal for the requests that still wait for the chunk. With `None`, the primary requests another thaw.
         refusal: Option<Refusal>,
     },
 }
@@ -111,7 +111,7 @@ impl<P> Default for Coding<P> {
 }
 
 impl<P> Coding<P> {
-    /// Must see every change that the primary sequences.
+    /// Updates the coded map and the changed chunks. Must be called for every change that the primary sequences.
     pub(super) fn sequenced(&mut self, change: &Change<P>) {
         assert!(
             change.extent().is_none_or(|extent| self.tail.partly_covered(extent).is_none()),
@@ -175,7 +175,7 @@ impl<P: Clone> RequestHandler<'_, P> {
         if !self.record.ready_bases.contains(&(base, self.serving.epoch)) {
             return;
         }
-        // A compare-and-write that has been accepted is sequenced without another look at the map.
+        // Skip the chunks of accepted compare-and-writes, which are sequenced without checking the coded map again.
         let is_compared = |chunk: u32| {
             self.serving.compares.iter().any(|compare| compare.extent.chunks().contains(&chunk))
         };

@@ -69,7 +69,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Serves or refuses, in arrival order, the requests that need not or may not wait any longer. Runs after
+    /// Serves or refuses, in arrival order, the held requests that are no longer early or have timed out. Runs after
     /// every event, so that a retry is never served before the held original.
     pub(super) fn release_early(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let is_due = |replica: &Self, held: &EarlyRequest<P>| {

@@ -46,7 +46,7 @@ impl RequestId {
 pub struct FreezePoint {
     /// The commit point.
     pub at: Position,
-    /// The state that the log determines, as of `at`.
+    /// The state derived from the log entries up to `at`.
     pub applied: Past,
     /// Highest sequence up to which all entries are both committed and durable in the local journal.
     pub committed: Sequence,
@@ -262,7 +262,7 @@ pub enum Effect<P> {
     EndCopy {
         /// Last entry that the transfer covers.
         at: Position,
-        /// The state that the log determines, as of `at`.
+        /// The state derived from the log entries up to `at`.
         applied: Past,
     },
 }

@@ -35,9 +35,9 @@ const ENTRY_BYTES: u64 = 256;
 const HELD_BYTES_MAX: u64 = 16 << 20;
 /// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
-/// How far commits may run ahead of a learner on a saturated link. Such a learner stays at the limit, and an image is
-/// sent only after all committed entries, so the limit must be smaller than the send window. Each image, and the end of the
-/// transfer, queues behind this much data.
+/// How far commits may run ahead of a learner on a saturated link. Such a learner always lags by this much, and a chunk
+/// image is sent only after all committed entries, so the limit must be smaller than the send window. Each image, and
+/// the end of the transfer, queues behind this much data.
 const SATURATED_LAG_BYTES: u64 = 3 << 20;
 
 /// Payload size of an entry, as an estimate of its journal size.
@@ -71,9 +71,9 @@ pub(super) struct Flow {
     pub(super) near: bool,
     /// While the learner blocks commits: its acknowledged sequence, and when the wait began.
     awaited: Option<(Sequence, Time)>,
-    /// The learner is known to take no entries after this sequence, whatever the link delivers.
+    /// The learner has stopped accepting entries after this sequence, so progress on its link does not count.
     stalled_at: Option<Sequence>,
-    /// The last progress of a saturated link while the learner was waiting for entries from it.
+    /// When a saturated link last made progress while the learner was waiting for entries on that link.
     pub(super) starved_at: Time,
 }
 
@@ -144,7 +144,7 @@ impl Peer {
         first.map_or(self.sent, |(first, _)| Sequence(first.0.saturating_sub(1)))
     }
 
-    /// Records that the learner has stopped taking entries. That lasts until it acknowledges another.
+    /// Marks the learner as stalled until it acknowledges another entry.
     pub(super) fn stall(&mut self) {
         self.flow.stalled_at = Some(self.acknowledged());
     }
@@ -161,8 +161,8 @@ impl Peer {
         self.flow.stalled_at == Some(self.acknowledged())
     }
 
-    /// Records the progress of a saturated link. The link does not excuse a learner that refuses entries, or that has
-    /// yet to store those that it has received.
+    /// Records the progress of a saturated link. That progress does not extend the timeout of a learner that refuses
+    /// entries, or that has yet to persist the entries it has received.
     pub(super) fn saturated(&mut self, progress_at: Time) {
         self.link_progress_at = progress_at;
         if !self.is_stalled() && self.received <= self.durable {
@@ -342,7 +342,7 @@ pub(super) fn commit_limit<P>(
         let mut bytes = 0;
         let is_saturated = peer.is_saturated(timing, now);
         let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
-        // Small entries count for more, to keep the learner close enough for its promotion.
+        // Small entries get a minimum weight, so that the learner stays within the entry count required for promotion.
         let is_promoted_next = is_saturated && matches!(peer.part, Part::Follows);
         let weight_min = if is_promoted_next { 2 * bytes_max / CAUGHT_UP_ENTRIES } else { 0 };
         let reached = log.entries.above(from).take_while(|entry| {
@@ -374,7 +374,7 @@ pub(super) fn destaged<P>(
     serving: Option<&Serving<P>>,
     checkpoint: Position,
 ) {
-    // The round began before a transfer restarted the log at a lower position.
+    // Ignore a destage round that began before an incoming transfer reset the log to a lower position.
     if checkpoint.sequence > log.commit {
         return;
     }

@@ -260,8 +260,8 @@ impl<P: Clone> FollowingHandler<'_, P> {
         }
     }
 
-    /// Answers a probe whose real answer must wait for the disk or for a lease, so that the primary does not time
-    /// this replica out.
+    /// Sends a keepalive while the real reply to the primary must wait for the disk or for a lease, so that the primary
+    /// does not time this replica out.
     fn send_keepalive(&mut self) {
         if self.following.queried || self.log.promised_durable < self.log.promised {
             self.out.push(self.log.message(self.following.primary, ToPrimary::KEEPALIVE));

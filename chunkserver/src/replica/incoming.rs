@@ -16,7 +16,8 @@ use super::{
 /// An upper bound for sequences from a peer. A log that restarted above this bound could overflow.
 const SEQUENCE_MAX: Sequence = Sequence(1 << 62);
 
-/// What a replica lacks, and the transfer that supplies it. Stored outside the role, so that a stale record cannot clear it.
+/// The data that a replica lacks, and the transfer that supplies it. Stored outside the role, so that a role change
+/// caused by a stale record cannot clear this state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct IncomingTransfer {
     /// While the replica is incomplete and needs a transfer, the sequence up to which it has data.
@@ -27,8 +28,8 @@ pub(super) struct IncomingTransfer {
     pub(super) id: CopyId,
     /// The transfer's sender, kept until the sender knows that the transfer is complete.
     pub(super) sender: Option<ReplicaId>,
-    /// The transfer's end is being persisted. No other transfer may start meanwhile, or the completion would
-    /// be attributed to it.
+    /// The transfer's end is being persisted. No other transfer may start meanwhile, or the new transfer would be taken
+    /// for complete.
     pub(super) is_ending: bool,
     /// A transfer whose start was ignored while `is_ending` was set.
     begin_missed: Option<CopyId>,

@@ -209,7 +209,8 @@ impl<P: Clone> Replica<P> {
         let incoming = IncomingTransfer::new(found.copying, std::mem::take(&mut found.lacks));
         let mut out = Vec::new();
         let log = ReplicatedLog::restore(found, &mut out);
-        // Grants are not stored. One from before the restart may still be valid, so new ones wait for a whole lease.
+        // Lease grants are not persisted. A grant from before the restart may still be valid, so wait one lease period
+        // before granting again.
         let never_promised = log.promised == Epoch(0);
         let blocked_until = if never_promised { now } else { now.after(timing.lease) };
         let replica = Self {
@@ -336,7 +337,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// The first epoch of the active primary's uninterrupted term, during which it loses no entry.
+    /// The first epoch of this active primary's uninterrupted term. No log entry is lost within a term.
     pub(crate) fn term(&self) -> Option<Epoch> {
         match &self.role {
             Role::Serving(s) if s.is_active(self.log.commit) => Some(s.since),
@@ -418,9 +419,9 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Takes a record that differs from the current one only in its snapshots, without the leases and probes of
-    /// [`Event::Configure`]. A cut changes every record of a volume while writes are held. Returns false, and
-    /// does nothing, if the record has other changes.
+    /// Applies a record that differs from the current one only in its snapshots. Skips the lease requests and probes of
+    /// [`Event::Configure`], because a snapshot changes every record of a volume while writes are held. Returns false,
+    /// and does nothing, if the record has other changes.
     pub(crate) fn configure_snapshots(
         &mut self,
         record: &SegmentRecord,

@@ -31,7 +31,7 @@ impl<P: Clone> Replica<P> {
             Part::Member => {
                 peer.asked.is_none() && peer.refused_since.is_none() && peer.refused.is_none()
             }
-            // Passive learners have no timeouts and are not promoted.
+            // Learners on slow servers (`aside`) have no timeouts and are not promoted, so they need no ticks.
             Part::Probed => peer.aside,
             Part::Follows => peer.aside && peer.durable >= self.log.commit,
             Part::Copies(_) => false,

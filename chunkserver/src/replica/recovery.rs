@@ -11,8 +11,8 @@ impl<P: Clone> Replica<P> {
         self.record.as_ref().is_some_and(|record| record.is_recovering)
     }
 
-    /// Fails every request in progress, each of which the smaller set would otherwise answer (INV-FLOOR). A primary
-    /// then activates again, so that the log shows where the recovery began.
+    /// Fails every request in progress, because a set below its floor must answer none (INV-FLOOR). A primary steps
+    /// down and activates again, so that the log shows where the recovery began.
     pub(super) fn begin_recovery(&mut self, out: &mut Vec<Effect<P>>) {
         if self.leads() {
             self.step_down(out);
@@ -20,7 +20,7 @@ impl<P: Clone> Replica<P> {
         self.log.fail_waiters(Sequence(0), out);
     }
 
-    /// The end of the log that survived into `epoch`, once that epoch or a later one has been activated.
+    /// The last log sequence before `epoch` began. Returns `None` until that epoch or a later one has been activated.
     pub(crate) fn surviving_log_end(&self, epoch: Epoch) -> Option<Sequence> {
         self.log.applied.end_before(epoch)
     }

@@ -1,4 +1,4 @@
-//! The state that a replica keeps in every role: its entries, its promise, and how far both are durable and committed.
+//! The state that a replica keeps in every role: its log entries, its promised epoch, and its durable and commit points.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::VecDeque;
@@ -25,7 +25,7 @@ enum Pending {
     Promise(Epoch, Token),
 }
 
-/// One replica's log, with the promise that orders its writers and the clients that wait for its entries.
+/// One replica's log, with the promised epoch that rejects older primaries, and the writes that wait for a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReplicatedLog<P> {
     pub(super) id: ReplicaId,
@@ -42,7 +42,7 @@ pub(super) struct ReplicatedLog<P> {
     /// Highest sequence known to be committed.
     pub(super) commit: Sequence,
     pub(super) applied: Applied,
-    /// The last committed entry that may have freed a chunk. After a restart, that includes the checkpoint.
+    /// The last committed entry that may have freed a chunk. After a restart, it is at least the checkpoint's sequence.
     pub(super) freed: Sequence,
     pub(super) waiters: VecDeque<Waiter>,
     persists: u64,

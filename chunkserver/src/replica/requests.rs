@@ -122,7 +122,7 @@ impl<P> Serving<P> {
         }
     }
 
-    /// Refuses everything that was not sequenced.
+    /// Refuses every waiting request that has no log entry yet.
     pub(super) fn refuse_all(mut self, record: Option<&RecordView>, out: &mut Vec<Effect<P>>) {
         let reads = self.reads.into_iter().map(|r| r.id);
         let compares = self.compares.into_iter().map(|other| other.id);
@@ -269,7 +269,8 @@ impl<P: Clone> RequestHandler<'_, P> {
             return;
         }
         assert!(self.serving.is_active(commit), "INV-LIN: only an active primary answers reads");
-        // Without a lease, a newer primary may have committed writes that this one lacks. A flush returns no data, and needs none.
+        // Reads need a lease, or a newer primary may have committed writes that this one lacks. Flushes return no data,
+        // so they need no lease.
         let leased = self.serving.has_lease(self.now);
         self.serving.reads.retain(|read| {
             let ready = read.after <= commit && (leased || read.kind == ReadKind::Flush);
@@ -292,7 +293,7 @@ impl<P: Clone> RequestHandler<'_, P> {
             }
             !ready
         });
-        // A comparison is a read too. It stays listed until its result arrives, which keeps overlapping writes waiting.
+        // A comparison needs a lease, like a read. It stays in `compares` until its result arrives, to block overlapping writes.
         for compare in &mut self.serving.compares {
             if leased && !compare.comparing && compare.after <= commit {
                 compare.comparing = true;
@@ -487,7 +488,7 @@ impl<P: Clone> RequestHandler<'_, P> {
             (true, Some(refusal)) => self.out.push(Effect::Reply(id, Reply::Refused(refusal))),
             (false, _) => self.out.push(Effect::Reply(id, Reply::Differs)),
         }
-        // Blocked writes resume only now, so that none gets between the comparison and its write.
+        // Blocked writes resume only now, so that none is sequenced between the comparison and its write.
         for write in blocked {
             self.write_again(write);
         }
@@ -506,8 +507,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Refuses the writes that wait to be sequenced. They were admitted without preserving their chunks for a new
-    /// snapshot (INV-SNAP), or would fall between the entries of a clone's clear.
+    /// Refuses the writes that wait to be sequenced. They were admitted before their chunks were preserved for a new
+    /// snapshot (INV-SNAP), or would be sequenced between the entries that clear a clone's chunks.
     pub(crate) fn refuse_unsequenced(&mut self, out: &mut Vec<Effect<P>>) {
         let mut ids: Vec<_> = self.early.drain(..).map(|early| early.id).collect();
         if let Role::Serving(serving) = &mut self.role {

@@ -20,7 +20,7 @@ use super::{
 };
 
 impl<P: Clone> Replica<P> {
-    /// Like the other `if_` methods, lends `handle` the handler of one role, and does nothing in any other role.
+    /// Calls `handle` if this replica is a follower, and otherwise does nothing. The other `if_` methods work the same way.
     fn if_following(
         &mut self,
         now: Time,

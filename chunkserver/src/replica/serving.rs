@@ -47,7 +47,7 @@ pub(super) struct Peer {
     /// Time of the oldest unanswered request. Timeouts start here, because an idle peer has no reason to
     /// send.
     pub(super) asked: Option<Time>,
-    /// The last progress of a saturated link to the peer.
+    /// When the saturated link to the peer last made progress.
     pub(super) link_progress_at: Time,
     pub(super) refused_since: Option<Time>,
     /// End of the log when this learner stalled during promotion. It must reach this sequence before another
@@ -60,7 +60,7 @@ impl Peer {
         self.link_progress_at > Time::default() && now.since(self.link_progress_at) < timing.silence
     }
 
-    /// Whether a request has been unanswered for `limit`, apart from its wait for a saturated link.
+    /// Whether a request has been unanswered for `limit`, excluding the time in which a saturated link was making progress.
     fn is_late(&self, limit: Duration, timing: &Timing, now: Time) -> bool {
         self.asked.is_some_and(|at| timing.unanswered(at, self.link_progress_at, now) >= limit)
     }
@@ -115,7 +115,7 @@ pub(super) struct Serving<P> {
     pub(super) leases: Holder,
     /// The learner being promoted. Commits and leases require it until the outcome is known.
     pub(super) adding: Option<ReplicaId>,
-    /// Durable sequence and time of the last progress by `adding`.
+    /// The durable sequence of the learner in `adding`, and the time when that learner last made progress.
     progress: (Sequence, Time),
     /// The promotion has been proposed, so `adding` may become a member at any moment.
     offered: bool,
@@ -386,8 +386,8 @@ impl<P: Clone> ServingHandler<'_, P> {
         let number = self.serving.leases.ask(self.now);
         let mut granters = Vec::with_capacity(self.serving.peers.len());
         for (&replica, peer) in &mut self.serving.peers {
-            // On a saturated link, a learner's probes can wait behind its data for longer than any timeout. A lease
-            // request passes that data, and its reply shows that the learner exists.
+            // On a saturated link, probes to a learner can queue behind its data for longer than any timeout. A lease
+            // request overtakes that data, and the reply shows that the learner is alive.
             let is_delayed =
                 peer.asked.is_some_and(|at| peer.link_progress_at > at.after(self.timing.silence));
             if is_delayed || matches!(peer.part, Part::Member | Part::Follows) {
@@ -463,7 +463,7 @@ impl<P: Clone> ServingHandler<'_, P> {
                     self.ask_leases();
                 }
             }
-            // The caller handles `Stale`, and the other two matter only during activation.
+            // The caller handles `Stale`. `Answer` and `Tail` matter only during activation.
             ToPrimary::Stale | ToPrimary::Answer { .. } | ToPrimary::Tail { .. } => {}
         }
     }
@@ -568,7 +568,7 @@ impl<P: Clone> ServingHandler<'_, P> {
             peer.stall();
         }
         self.flow_handler().push(from);
-        // A learner's promotion needs its grant, so the request goes out before it has caught up.
+        // Promotion needs a lease from the learner, so request the lease before the learner has caught up.
         if joins {
             self.ask_leases();
         }
@@ -717,7 +717,8 @@ impl<P: Clone> ServingHandler<'_, P> {
         if !s.is_active(commit) {
             return;
         }
-        // A slow link reports its progress at long intervals. Each cancellation lets commits overtake the learner again.
+        // A saturated link reports progress rarely, so its learner gets a longer timeout. Each cancelled promotion
+        // would let commits run ahead of the learner again.
         let answers = |p: &Peer| {
             let limit =
                 if p.is_saturated(timing, now) { timing.silence } else { timing.repeat * 2 };

@@ -59,9 +59,9 @@ struct Peers {
     servers: Vec<rpc::ServerAddress>,
     /// The version of the weights and SLOs that all shards have received.
     shares_version: u64,
-    /// Some shard may hold an order for its background work.
+    /// Some shard may still have a background order, so an empty order must be sent to clear it.
     has_background_order: bool,
-    /// Some shard may hold an order to verify a migration.
+    /// Some shard may still have an order to verify a migration, so an empty list must be sent to cancel it.
     has_verify_order: bool,
 }
 
@@ -189,7 +189,7 @@ impl ControlLoop {
         known: &mut Peers,
     ) -> Result<(), ServerError> {
         if !reply.verify.is_empty() || known.has_verify_order {
-            // Each shard picks its own orders. The next reply repeats any that do not fit.
+            // Each shard picks its own orders from the list. If a shard's channel is full, the next heartbeat reply repeats them.
             let is_sent = self.broadcast(|| ShardCommand::Verify(reply.verify.clone()));
             known.has_verify_order = !reply.verify.is_empty() || !is_sent;
         }

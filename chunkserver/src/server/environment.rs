@@ -17,10 +17,10 @@ use crate::clock::{BootClock, Clock};
 /// Heartbeat timeouts. Short, because the next heartbeat follows soon.
 const HEARTBEAT: CallTimeouts =
     CallTimeouts { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
-/// An unanswered heartbeat is also sent through the followers after this time. It then still arrives before the leader
-/// suspects this server, 500 ms after the previous heartbeat.
+/// After this time, an unanswered heartbeat is also sent through the meta followers. That copy still arrives before the
+/// leader suspects this server, which happens 500 ms after the previous heartbeat.
 const HEARTBEAT_HEDGE: Duration = Duration::from_millis(200);
-/// Registration timeouts. Each attempt waits for a commit, so a short limit would starve it on a slow cluster.
+/// Registration timeouts. Each attempt waits for a Raft commit, so with a short timeout none would succeed on a slow cluster.
 const REGISTER: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(5), total: Duration::from_secs(5) };
 /// Timeouts for all other calls.
@@ -51,9 +51,9 @@ pub(super) trait Control {
     fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply>;
     /// Sends a telemetry report.
     fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
-    /// Reports cuts and version tables.
+    /// Reports the progress of snapshot cuts, and the state of the segments' version tables.
     fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty>;
-    /// Reports on bases and fragments.
+    /// Reports the state of erasure-coded bases and their fragments.
     fn report_coding(
         &self,
         request: rpc::ReportCodingRequest,

@@ -139,7 +139,7 @@ pub struct BudgetMetrics {
     pub device: String,
     /// Bytes per second, or `None` while the device has no clients.
     pub rate: Option<u64>,
-    /// By class, highest priority first.
+    /// Budget usage of each class of background work, highest priority first.
     pub spending: [Spending; Class::ALL.len()],
 }
 
@@ -181,7 +181,7 @@ impl ServerMetrics {
         self.store.as_deref().map_or_else(Vec::new, heartbeat::devices)
     }
 
-    /// Returns the flash that holds pieces of slow chunks. It does not count as used.
+    /// Returns the bytes of flash that cache parts of chunks from slow devices. These bytes do not count as used space.
     #[must_use]
     pub fn piece_bytes(&self) -> u64 {
         self.store
@@ -256,7 +256,7 @@ async fn watch_disks(watchdog: &mut Watchdog) {
     }
 }
 
-/// Opens the store, starts the shards, whose threads go into `threads`, and registers.
+/// Opens the store, starts the shards and registers the server. Adds the started threads to `threads`.
 async fn start(
     config: ChunkserverConfig,
     directory: &mut DataDirectory,

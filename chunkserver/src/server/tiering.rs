@@ -1,4 +1,5 @@
-//! Sends the shards' heat summaries to the metadata cluster, fits the classes, and passes the rules to the shards.
+//! Sends the shards' heat summaries to the metadata cluster, fits the heat classes to the shards' samples, and passes
+//! the classes and the cluster's tiering rules to the shards.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -18,7 +19,7 @@ use crate::{
     tiering::{self, Classes},
 };
 
-/// Interval between reports, per [`VOLUMES_PER_PERIOD`] volumes and up to [`PERIODS_MAX`] times.
+/// The interval between reports is one such period per [`VOLUMES_PER_PERIOD`] volumes, and at most [`PERIODS_MAX`] periods.
 const PERIOD: Duration = Duration::from_secs(1);
 const VOLUMES_PER_PERIOD: usize = 500;
 const PERIODS_MAX: usize = 8;
@@ -34,7 +35,7 @@ impl LatestReport {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Continues the decayed counts of the previous report in `report`, and stores it.
+    /// Computes the recent access counts of `report` from the previous report's decayed counts, and stores `report`.
     fn replace(&self, report: &mut rpc::TierReport, elapsed: Duration) {
         let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let decay = (-elapsed.as_secs_f64() / RECENT_HALF_LIFE_SECONDS).exp2();
@@ -79,7 +80,7 @@ pub(super) async fn relay(server: &ControlLoop) {
             tokio::task::spawn_blocking(|| tiering::fit(samples)).await.unwrap_or_default()
         };
         let orders = Arc::new((orders, classes));
-        // The next report repeats the orders.
+        // A shard whose channel is full gets the orders after the next report.
         server.broadcast(|| ShardCommand::TierOrders(Arc::clone(&orders)));
     }
 }

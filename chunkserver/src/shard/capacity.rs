@@ -27,7 +27,8 @@ const ENTRY_CHUNKS_MAX: u64 = PAYLOAD_BYTES_MAX / CHUNK_BYTES + 1;
 /// [`PROMISED_MIN`].
 const PROMISED_SHARE: u64 = 64;
 const PROMISED_MIN: u64 = 64;
-/// Room is ample while new data may take `1 / AMPLE_SHARE` of the capacity. Servers that fill together differ by less.
+/// Room is ample while `1 / AMPLE_SHARE` of the capacity is free for new data. Servers that fill up at the same rate
+/// differ by less than this margin.
 const AMPLE_SHARE: u64 = 16;
 
 /// Free space at the last measurement, and the chunks claimed against it.
@@ -48,7 +49,7 @@ pub(super) struct Space {
     low: u64,
     /// At or above this level every replica could fill its segment, so no limit applies.
     plenty: u64,
-    /// From this level on, sets may continue here without a member that is full.
+    /// At or above this level, room is ample: a replica set may evict a full member and continue on this server.
     ample: u64,
     window: u32,
 }
@@ -68,7 +69,7 @@ impl Space {
         let Budget { capacity, shards, .. } = budget;
         let kept = capacity / KEPT_SHARE;
         let copies = budget.replicas.max(1);
-        // The reserve uses the unrounded windows, so that a new replica never lowers it.
+        // The reserve is computed from the total before it is divided among the replicas, so that adding one never lowers it.
         let windows = kept.min(copies * WINDOW_MAX.min(segment_chunks)).max(copies);
         let window = windows / copies;
         self.is_shared = shards > 1;
@@ -78,8 +79,8 @@ impl Space {
         let spare = spare_chunks(capacity / shards);
         let slack = |divisor| shards * spare.div_ceil(divisor) + (shards - 1) * ENTRY_CHUNKS_MAX;
         self.low = slack(1) + windows;
-        // Destaging works with fewer spare slots by committing more often, so metadata may take half of them, and
-        // another quarter while in flight.
+        // Destaging can work with fewer spare slots by committing more often. File system metadata may therefore take
+        // half of the spare slots, and in-flight writes another quarter.
         self.reserve_end = slack(2);
         self.slack = slack(4);
         self.plenty = self.low + copies * segment_chunks;
@@ -132,8 +133,8 @@ impl Space {
         if is_ample { room::ample(room) } else { room }
     }
 
-    /// Whether new chunks should get their slots now. Until then the devices report too little use, which misleads
-    /// placement and the forecast of space.
+    /// Whether new chunks should be destaged now. Until they have slots, the devices under-report their usage, which
+    /// misleads placement and the space forecast.
     pub(super) fn hides_use(&self, budget: Budget) -> bool {
         match self.room() {
             Room::ANY => false,

@@ -26,7 +26,7 @@ impl Shard {
         self.replicas.owned.values().map(|owned| &owned.replica)
     }
 
-    /// For how long the budget had refused `work` without interruption when it last asked.
+    /// How long the background budget had continuously refused `work`, as of that work's latest request.
     pub fn background_wait(&self, work: Work) -> Duration {
         self.pace.allowance.waited(work)
     }

@@ -84,8 +84,8 @@ impl Local {
         {
             return Some(CLIENT_TOO_OLD);
         }
-        // A peer may be dialling the previous owner of this address. That must not supersede its real
-        // connection to this server.
+        // The peer may be dialling a server that had this address before. Such a connection must not supersede the
+        // peer's real connection to this server.
         if let Some(rpc::hello::Who::Server(who)) = &hello.who
             && who.to != 0
             && who.to != self.server.0

@@ -19,7 +19,7 @@ use tidewater_proto::{
 use super::{Client, Shard, stats::usage::Kind};
 use crate::store::Device;
 
-/// The client's list may date from another server, so this server's number of devices is no limit.
+/// Limit on the devices listed in a request. The list may describe another server, so the local device count cannot be the limit.
 const KNOWN_DEVICES_MAX: usize = 1_024;
 
 /// A request that waits for its replica's answer.
@@ -81,7 +81,8 @@ impl Shard {
             if extent.chunks().len() > 1 || !extent.is_stored(self.local.segment_bytes) {
                 continue;
             }
-            // No accepted read outlasts its lease, and other volumes share the device's statistics.
+            // Cap the reported latency, because other volumes share the device's statistics. A valid read never
+            // outlasts its lease.
             let took = Duration::from_micros(read.micros.into()).min(LEASE);
             self.local.counters.direct_reads.fetch_add(1, Relaxed);
             self.count_answered(client.account(), segment, Kind::Read, extent.len(), now, took);

@@ -148,13 +148,13 @@ pub enum ShardCommand {
     TierReport(oneshot::Sender<TierSummary>),
     /// Measures journal and read latency with probe I/O.
     Probe,
-    /// Returns the activity since the last sample, and names the volumes whose own latency the next one includes.
+    /// Returns the activity since the last sample. The next sample includes per-volume latencies for the listed volumes.
     Sample(Vec<VolumeId>, oneshot::Sender<ShardSample>),
     /// Stops counting until the next sample.
     StopSampling,
     /// The migration verifications that this server should be running. Any other one is cancelled.
     Verify(Vec<rpc::VerifyOrder>),
-    /// Replaces the forecast troughs and the urgency of migrations.
+    /// Replaces the forecast periods of low load, and the urgency of migrations.
     Background(rpc::BackgroundOrder),
 }
 
@@ -190,8 +190,8 @@ pub enum ShardReport {
     },
     /// A migration verification has finished. Repeated each time its order is repeated.
     Verified(rpc::VerifyResult),
-    /// A primary has committed the marker of a cut, or its version table differs from the record. Repeated
-    /// until the record changes.
+    /// A primary has committed its marker for a snapshot cut, or its version table differs from the segment's record.
+    /// Repeated until the record changes.
     Snapshots(rpc::SnapshotReport),
     /// News about a base or a fragment. Repeated until the record reflects it.
     Coding(tidewater_proto::erasure::CodingReport),
@@ -258,7 +258,7 @@ pub struct ShardCounters {
 }
 
 impl ShardCounters {
-    /// Those of the `reads` that local clients made directly from the devices.
+    /// The number of `reads` that local clients made directly from the devices.
     pub fn direct_reads(&self) -> &std::sync::atomic::AtomicU64 {
         &self.direct_reads
     }
@@ -380,7 +380,7 @@ enum Purpose {
     },
     /// A local chunk that may equal one that a primary has offered.
     Stream(stream::Loan),
-    /// Another replica's block repair.
+    /// A read that supplies blocks for another replica's repair.
     Repair {
         /// The addressed reply, to be completed with the data.
         back: Box<RepairMessage>,
@@ -517,7 +517,7 @@ impl Shard {
         self.peers.send_leases();
         let is_lone =
             self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read();
-        // A lone read is submitted by the system call that waits for it.
+        // If the only open request is a read, skip this submission: the system call that waits for the read also submits it.
         if !is_lone || self.store.journal.has_queued() {
             self.store.submit();
         }

@@ -20,10 +20,10 @@ use crate::{
     store::device::ServiceState,
 };
 
-/// The holds that may end in one turn of the event loop (INV-BOUND). Each rebuilds the index of one replica.
+/// Most replicas that return to service in one turn of the event loop (INV-BOUND). Each return rebuilds the replica's index.
 const RETURNS_MAX: usize = 128;
 
-/// A shard's held replicas, shared with the control loop.
+/// A shard's held replicas, which are out of service with their device. Shared with the control loop.
 #[derive(Debug, Default)]
 pub(crate) struct PausedReport(Mutex<Vec<ReplicaId>>);
 
@@ -57,7 +57,7 @@ impl Replicas {
 }
 
 impl Shard {
-    /// Stops a replica that the store has begun to hold. [`Self::review_holds`] must follow.
+    /// Stops a replica that the store has taken out of service. The caller must then call [`Self::review_holds`].
     pub(super) fn lose(&mut self, id: ReplicaId) {
         self.replicas.outage_at = self.local.now();
         let state = self.store.held_state(id);
@@ -78,7 +78,7 @@ impl Shard {
         }
     }
 
-    /// Advances every hold according to the state of its devices.
+    /// Resumes, releases or keeps each out-of-service replica and fragment, according to the state of its devices.
     pub(super) fn review_holds(&mut self) {
         let held: Vec<_> = self.store.held().collect();
         self.replicas.paused.clear();
@@ -124,7 +124,7 @@ impl Shard {
         if let Some((held, record)) = held.zip(record)
             && record.epoch <= held.epoch
         {
-            // The replica restarts within its server's run, so only a new epoch separates its two lives (rule 7).
+            // The replica restarts while the server's run id stays the same, so only a new epoch marks the restart (rule 7).
             if record.primary == id {
                 self.reports.send(ShardReport::Propose {
                     segment: record.segment,
@@ -138,7 +138,7 @@ impl Shard {
                 return false;
             }
         }
-        // The reads that wait for a repair were admitted in the replica's previous life.
+        // Wait for the replica's block repairs to end, because the reads that wait for them were admitted before the outage.
         if self.repair.involves(id) {
             return false;
         }

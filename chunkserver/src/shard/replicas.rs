@@ -57,7 +57,7 @@ pub(super) struct Replicas {
     pub(super) lost: BTreeMap<ReplicaId, CopyReport>,
     /// Segments whose local member may have lost its data.
     pub(super) missing: BTreeSet<SegmentId>,
-    /// Segments with an absent replica, about which this shard may have a log to report.
+    /// Segments whose record lists an absent replica. This shard may have to report a log position for them (rule 11).
     pub(super) comparing: BTreeSet<SegmentId>,
     /// Those of the `lost` replicas that will return with their device.
     pub(super) paused: BTreeSet<ReplicaId>,
@@ -116,8 +116,8 @@ impl Replicas {
         id.is_some_and(|&id| self.activity.primaries.contains(&(segment, id)))
     }
 
-    /// How many ticks' worth of messages about idle segments to send at `tick`. A large shard always has some, and
-    /// sends them in bursts, because waking a peer costs more than the message does.
+    /// How many ticks' worth of messages about idle segments to send at `tick`. A large shard always has such messages.
+    /// It sends them in bursts, because waking a peer costs more than a message does.
     pub(super) fn burst(&self, tick: u64) -> usize {
         let ticks = (self.owned.len() / REPLICAS_PER_BURST_TICK).clamp(1, BURST_TICKS_MAX);
         if tick.is_multiple_of(ticks as u64) { ticks } else { 0 }

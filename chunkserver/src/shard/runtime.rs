@@ -111,7 +111,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
         commands(&shard, start.commands).boxed_local(),
         start.shutdown.cancelled().boxed_local(),
     ]);
-    // Only the shutdown signal completes.
+    // Of these futures, only the shutdown signal ever completes.
     poll_fn(|context| {
         // The runtime polls its sockets and timers between any two polls of this future.
         has_polled_io.set(true);
@@ -154,8 +154,8 @@ async fn requeue() {
 async fn turns(shard: Rc<RefCell<Shard>>, turn: Rc<Notify>, has_polled_io: Rc<Cell<bool>>) {
     loop {
         turn.notified().await;
-        // Under load, requests that have just arrived join the batch. Requests also must not wait for a series of
-        // turns, or for a whole chunk to be hashed.
+        // Under load, yield first, so that requests that have just arrived join the batch. Yielding also keeps requests
+        // from waiting behind a series of turns, or behind the hashing of a whole chunk.
         let is_busy = {
             let shard = shard.borrow();
             shard.store.journal.has_queued() && shard.journaled.len() > 1
@@ -174,7 +174,8 @@ async fn turns(shard: Rc<RefCell<Shard>>, turn: Rc<Notify>, has_polled_io: Rc<Ce
 async fn complete(shard: Rc<RefCell<Shard>>, completions: Ready) {
     loop {
         completions.wait().await;
-        // Polling writes the queued records, which must not delay their replication.
+        // Polling the store also writes the queued journal records, so let the link writers send those entries to the
+        // peers first.
         if shard.borrow().store.journal.has_queued() {
             requeue().await;
         }

@@ -65,11 +65,11 @@ struct QueueId {
     direction: Direction,
 }
 
-/// The continuation after a request has been served.
+/// An event that runs after a request has been dispatched, to check which storage work the request started.
 pub(super) struct Started {
     queue: QueueId,
     grant: Grant,
-    /// The newest store job before the request.
+    /// The tag of the newest store job before the request was dispatched.
     last_tag: u64,
 }
 
@@ -167,7 +167,7 @@ impl Context<'_> {
         self.contents.devices()[device].scheduler().with(Some(self.local.index), change)
     }
 
-    /// A read that pieces serve must not queue for the chunk's slow device.
+    /// The device whose queue a request joins. A read that cached pieces can serve queues for their device, not the slow one.
     fn serving_device(&self, replica: ReplicaId, extent: Extent, direction: Direction) -> usize {
         let of_pieces = match direction {
             Direction::Read => self.reads.piece_device(self.contents, replica, extent),
@@ -185,7 +185,7 @@ impl Context<'_> {
 
     /// Serves a request, and then calls [`Sharing::started`].
     fn start(&mut self, queue: QueueId, grant: Grant, request: Request<Payload>) {
-        // Without its connection nobody awaits the request, and a retry may already have been answered.
+        // Skip a request whose connection has closed: nobody awaits it, and its retry may already have been answered.
         if self.open.contains(grant.id) {
             self.reads.prioritise(grant.is_light);
             self.events.push(match queue.direction {
@@ -239,7 +239,7 @@ impl Sharing {
         Demand { volume, weight, cost }
     }
 
-    /// Whether only light volumes may start a request.
+    /// Whether the queue is blocked for all but light volumes, which use less than their share.
     fn is_blocked(&self, cx: &Context<'_>, queue: QueueId) -> bool {
         queue.direction == Direction::Write
             && (cx.backpressure().is_nearly_full(queue.device)
@@ -332,7 +332,7 @@ impl Sharing {
             Direction::Read if tag > last_tag && is_reading() => {
                 self.reading.insert(tag, (device, grant));
             }
-            // Beside a fast device, the processor is scarce too, so only slow devices refund reads from memory.
+            // Only slow devices refund the cost of a read served from memory. With a fast device, CPU time is scarce too.
             Direction::Read if !cx.contents.devices()[device].is_quick() => {
                 cx.schedule(device, |scheduler| scheduler.queue(direction).cancel(grant));
             }
@@ -374,8 +374,8 @@ impl Sharing {
         self.start_any(cx);
     }
 
-    /// Charges a write from another server's primary. It cannot wait here without stalling its segment, but it
-    /// takes its share from the volumes whose primaries are here.
+    /// Charges a write from another server's primary. Delaying the write would stall its segment, so it is never
+    /// queued, but it counts against its volume's share of the device.
     pub(super) fn replicated(
         &mut self,
         cx: &Context<'_>,

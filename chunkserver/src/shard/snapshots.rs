@@ -29,7 +29,7 @@ use crate::{
 /// Limit on the size of a shard's waiting requests (INV-BOUND).
 const WAITING_BYTES: SharedBudget =
     SharedBudget { common: 64 << 20, reserve: 16 << 20, modest: 512 << 10 };
-/// The least that a waiting request counts, which bounds their number.
+/// The minimum size charged for a waiting request, which bounds the number of such requests.
 const REQUEST_BYTES_MIN: usize = 8 << 10;
 /// Blocks that the steps of a shard's state machines hold in memory at a time.
 const HELD_BLOCKS: SharedBudget =
@@ -38,7 +38,7 @@ const HELD_BLOCKS: SharedBudget =
 const TURN_WORK_MAX: usize = 2 * CHUNK_BLOCKS;
 /// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
 const PREPARING: SharedBudget = SharedBudget { common: 32, reserve: 32, modest: 2 };
-/// A segment's uncommitted `Copy` entries, beyond which each further one waits for its commit. The store counts their work
+/// Once a segment has this many uncommitted `Copy` entries, each further copy waits for its commit. The store counts their work
 /// only when it applies them, so a large discard could otherwise give one destage round a whole segment to copy.
 const UNCOMMITTED_COPIES_MAX: usize = 32;
 /// Set in the ids of requests that the shard makes to its own replicas.
@@ -71,8 +71,8 @@ impl ChargedSteps {
         }
     }
 
-    /// Takes back what a stalled replica holds. Its sequenced writes count against the journal's limits instead, and its
-    /// other steps are refused, so that the state machine repeats them later.
+    /// Reclaims the block budget that a stalled replica's steps hold. Its sequenced writes count against the journal's
+    /// limits instead, and its other steps are refused, so that the state machine repeats them later.
     fn reclaim(&mut self, replica: &replica::Replica<Payload>, events: &mut Events) {
         let segment = replica.segment();
         let all = (segment, RequestId(0))..=(segment, RequestId(u64::MAX));
@@ -92,11 +92,11 @@ struct Kept {
     /// First epoch of the primary's term.
     term: Epoch,
     state: SegmentSnapshots,
-    /// As of the last pass.
+    /// The segment's volume and whether its replica is stalled, as of the last pass over its requests.
     claimant: Claimant,
     /// In arrival order, so that a retry never overtakes its original.
     waiting: VecDeque<Queued>,
-    /// Unanswered probes. Evicting the block index would restart their requests.
+    /// The number of unanswered reads made for client requests. Evicting the block index would restart those requests.
     probes: usize,
 }
 
@@ -120,7 +120,7 @@ pub(super) struct Snapshots {
     work: usize,
     /// Replies to internal requests. They are handled later, because a reply arrives in the middle of a step.
     replies: VecDeque<(RequestId, Reply)>,
-    /// The copies of chunks, and their records, that wait for admission or space.
+    /// Chunk copies, and the table writes that record them, that are not yet sequenced because they wait for admission or space.
     unsequenced: Vec<(ReplicaId, RequestId)>,
     /// Segments to settle at the end of this turn.
     due: Rotation,
@@ -176,8 +176,8 @@ impl Stored for Replica<'_> {
     }
 }
 
-/// A pass over a segment's requests. It returns to the loop after each verdict, because a verdict is void after the
-/// next call to the state machine, and the next one depends on the journal space that the request takes.
+/// A pass over a segment's waiting requests. It returns to the event loop after each decision, because the next call to the state
+/// machine invalidates the decision, and the next decision depends on the journal space that this request takes.
 pub(super) struct Pass {
     replica: ReplicaId,
     now: Time,
@@ -245,7 +245,8 @@ impl Snapshots {
         } else if let Some((_, _, Purpose::Step(Step::Copy { .. } | Step::Record))) =
             self.running.get(&id.without(Mark::UsesReserve))
         {
-            // Waiting for the commit instead could put the copy and its overwrite in different destage rounds.
+            // Check again later. Waiting for the commit could put the copy and the client's overwrite in different
+            // destage rounds.
             self.unsequenced.push((replica, id));
         }
     }
@@ -311,14 +312,15 @@ impl Snapshots {
         id
     }
 
-    /// The table counts even if the record has no snapshots, because a restored record may have forgotten them.
+    /// Whether the segment has snapshot state. A stored version table counts even if the record lists no snapshots,
+    /// because a record restored from backup may lack them.
     fn has_state(&self, cx: &Context<'_>, segment: SegmentId, replica: ReplicaId) -> bool {
         self.kept.contains_key(&segment)
             || cx.replicas.records.get(&segment).is_some_and(|record| !record.snapshots.is_empty())
             || cx.contents.holds(replica, TABLE_CHUNK)
     }
 
-    /// Must follow every new record of a replica, and its activation.
+    /// Schedules the segment's state machine. Must be called after every new record of a replica, and after its activation.
     pub(super) fn wake(&mut self, cx: &Context<'_>, replica: ReplicaId) {
         let Some(segment) = cx.replicas.get(replica).map(replica::Replica::segment) else { return };
         if self.has_state(cx, segment, replica) {
@@ -420,8 +422,8 @@ impl Snapshots {
             .or_else(|| self.unprepared.pop_if(may_prepare))
     }
 
-    /// Gives a reply to its state machine. The segment is settled only after all replies, so that the blocks that have been
-    /// read in one turn share their entries.
+    /// Passes a reply to its state machine. The segment is settled only after all replies, so that the blocks read in
+    /// one turn are written in shared log entries.
     fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
         let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
         if let Purpose::Step(_) = purpose {
@@ -483,7 +485,8 @@ impl Snapshots {
             return new.into_iter().for_each(|(id, request)| cx.refuse(id, &request));
         };
         let claimant = claimant(&cx.replicas[replica], cx.local);
-        // A load that waits for a lease holds on to its index.
+        // A stalled replica must give up its steps if memory is short, or if its index is to be evicted: an index load
+        // that waits for a lease would prevent the eviction.
         if claimant.is_stalled
             && (HELD_BLOCKS.is_short(&self.steps.held) || self.indexes.is_leaving(segment))
         {
@@ -502,7 +505,7 @@ impl Snapshots {
             kept.state.configure(now, record);
         }
         self.with_state(cx, replica, &mut kept, |state, context| {
-            // Requests arrive outside the turn's limit on work.
+            // Do not prune for a new request, because the turn's limit on work does not cover arriving requests.
             context.may_prune = new.is_none();
             state.advance(now, context);
         });
@@ -524,7 +527,8 @@ impl Snapshots {
         }
         self.account_index(cx, now, segment, &mut kept);
         if kept.state.is_preparing() {
-            // A stalled header has long been written, and no longer competes with client writes.
+            // A stalled segment does not count as preparing: its header was written long ago, and no longer competes
+            // with client writes.
             if !kept.claimant.is_stalled && self.preparing.insert(segment) {
                 self.preparations.take(segment.volume, 1);
             }
@@ -559,7 +563,7 @@ impl Snapshots {
         kept: &mut Kept,
         (id, request): Queued,
     ) {
-        // An early request must not reach the replica, which would hold it beyond this term.
+        // Refuse a request whose epoch is not active yet, because the replica would hold it beyond the primary's current term.
         if let Some(refusal) = cx.refusal_of(&request) {
             return cx.events.reply(id, Reply::Refused(refusal));
         }
@@ -597,7 +601,8 @@ impl Snapshots {
                 if verdict == GateDecision::Pass {
                     self.crowded.insert(request.segment);
                 }
-                // Each pass admits a request anew, so a segment that stalls loses its place.
+                // Each pass checks a waiting request against the budget again, so the requests of a stalled segment may
+                // now be refused.
                 let bytes = waiting_bytes(&request);
                 if !WAITING_BYTES.admits(&self.waiting_bytes, kept.claimant, bytes) {
                     return cx.events.reply(id, Reply::Refused(Refusal::Busy));
@@ -670,7 +675,7 @@ impl Snapshots {
             matches!(action, Action::Copy { .. }) && copies.count() >= UNCOMMITTED_COPIES_MAX;
         let ends_early =
             !is_paced && matches!(purpose, Purpose::Step(step) if step.ends_when_sequenced());
-        // File system metadata waits for space, so its copies need the reserve too. Other requests must not use it up.
+        // If only file system metadata writes are waiting, the copies that they need may use the metadata reserve too.
         let uses_reserve = !kept.waiting.is_empty()
             && kept.waiting.iter().all(|(id, _)| id.has(Mark::UsesReserve));
         let id =

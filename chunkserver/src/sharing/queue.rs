@@ -17,9 +17,9 @@ type Rank = (Tag, u64);
 
 /// Keeps the rounding of `cost / weight` negligible.
 const TAG_SCALE: Tag = 1 << 16;
-/// A volume is light while it is at least this much cost behind its share.
+/// A volume is light, and its requests start at once, while it has used at least this much cost less than its share.
 pub(super) const LIGHT_COST: u64 = 16 * BLOCK_COST;
-/// A volume's waiting requests get new tags when its weight rises by this factor, which no SLO causes.
+/// A volume's waiting requests get new tags when its weight rises by this factor. An SLO never raises a weight that much.
 const RETAG_FACTOR: Tag = 8;
 /// Above this number of flows, those without waiting requests are forgotten (INV-BOUND).
 const FLOWS_MAX: usize = 65_536;
@@ -118,7 +118,7 @@ pub(crate) struct FairQueue {
 
 impl FairQueue {
     pub(super) fn new(credit: u64, window: Window) -> Self {
-        // Late enough for a new volume of any weight to have its full credit.
+        // The clock starts high enough for a new volume of any weight to have its full credit.
         let clock = Tag::from(credit) * TAG_SCALE;
         Self { clock, credit, window, ..Self::default() }
     }
@@ -239,9 +239,10 @@ impl FairQueue {
         flow.credit = demand.span(self.credit);
         let start = flow.next.max(self.clock - flow.credit);
         let is_light = start + demand.span(LIGHT_COST) <= self.clock;
-        // If the clock passed waiting requests, all their volumes would count as behind, whatever their weights.
+        // The clock must not pass the first waiting request, or all waiting volumes would count as behind, whatever
+        // their weights.
         self.clock = self.clock.max(first_waiting.map_or(start, |first| first.0.min(start)));
-        // Nothing stops such work from running ahead, so its debt is bounded like its credit.
+        // Work that is never queued can exceed its share without limit, so cap the volume's debt at the size of its credit.
         flow.next = (start + demand.span(demand.cost)).min(self.clock + flow.credit).max(start);
         self.window.served(demand.cost);
         is_light
@@ -255,7 +256,7 @@ impl FairQueue {
         self.window.tick(now);
     }
 
-    /// Forgets the volumes that have regained their full credit, which a new flow has too.
+    /// Forgets the volumes that have regained their full credit. This loses nothing, because a new flow starts with full credit.
     pub(super) fn forget_idle(&mut self) {
         let clock = self.clock;
         let has_room = self.flows.len() <= FLOWS_MAX;

@@ -14,9 +14,9 @@ use crate::replica::Time;
 /// A volume stops contending after this many sweeps without work.
 const IDLE_SWEEPS: u32 = 4;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// A light writer lives on its credit for a whole destage round, during which the others may be blocked.
+/// The cost that a writer can save up. It must last a light writer a whole destage round, during which others may be blocked.
 const WRITE_CREDIT: u64 = 1_024 * BLOCK_COST;
-/// Other volumes wait while one spends its credit, so a slow device allows little.
+/// The cost that a reader can save up. Other volumes wait while it is spent, so the credit is small on a slow device.
 const QUICK_READ_CREDIT: u64 = 256 * BLOCK_COST;
 const SLOW_READ_CREDIT: u64 = 48 * BLOCK_COST;
 /// Initial window sizes.
@@ -134,8 +134,8 @@ impl Scheduler {
         }
     }
 
-    /// Charges a write to the device, which competes with reads at the weight of all writers together. Returns
-    /// whether it may overtake reads.
+    /// Charges a destage write, which competes with reads at the combined weight of all writers. Returns whether the
+    /// write may overtake reads.
     pub(crate) fn charge_destage(&mut self, cost: u64) -> bool {
         let Some((volume, weight)) = self.last_writer else { return false };
         let destaging = Demand { volume: DESTAGING, weight: weight.max(self.writers_weight), cost };
@@ -155,7 +155,7 @@ impl Scheduler {
         self.reads.forget_idle();
         self.writes.forget_idle();
         let before = self.active.len();
-        // Contention must outlast every waiting request, or a later one could overtake it unscheduled.
+        // Keep two volumes active while requests wait. Otherwise a later request would bypass the queue and overtake them.
         let keeps = if self.reads.waiting() + self.writes.waiting() > 0 { 2 } else { 0 };
         let mut removable = before.saturating_sub(keeps);
         self.active.retain(|_, activity| {

@@ -41,7 +41,7 @@ enum Method {
 
 #[derive(Debug, Default)]
 pub(super) struct ChunkCopies {
-    /// The live chunks that have a job. No change to them may pass.
+    /// The live chunks that are being copied. Client changes to these chunks must wait.
     running: BTreeSet<u32>,
     /// The jobs that wait for [`advance`](Self::advance).
     queued: Vec<(Job, Method)>,
@@ -60,8 +60,8 @@ impl ChunkCopies {
         self.running.contains(&chunk)
     }
 
-    /// Queues a copy without payload. It starts after the pass, because the shard decides from all the waiting requests
-    /// whether a write may use the reserve of space.
+    /// Queues a copy without payload. It starts after the pass over the waiting requests, because the shard needs all
+    /// of them to decide whether the copy may use the metadata reserve.
     pub(super) fn queue(&mut self, job: Job) {
         self.begin(job.chunk);
         self.queued.push((job, Method::CopyEntry));
@@ -101,8 +101,8 @@ impl ChunkCopies {
                 self.record(job, Some(to), Edit::Copy(job.chunk), area);
                 return area.allocator.release_version(to, area.store.table());
             }
-            // `Differs` means that some replica may lack the chunk, because it is coded or a transfer is running. And only a
-            // read finds out that a chunk consists of zeroes, and so needs no space.
+            // Fall back to reading and writing. `Differs` means that some replica may lack the chunk, because it is coded or a
+            // transfer is running. After `NoSpace`, the read may show that the chunk is all zeroes, and so needs no space.
             Reply::Differs | Reply::Refused(Refusal::NoSpace) => {
                 self.queued.push((job, Method::ReadAndWrite));
             }

@@ -1,4 +1,4 @@
-//! Decides when a client's change may reach the replica, and first preserves what it would take from a snapshot.
+//! Decides when a client's change may reach the replica, and first preserves the overwritten data that a snapshot needs.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
@@ -27,7 +27,7 @@ const COPIES_MAX: usize = 16;
 /// What to do with a client request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GateDecision {
-    /// Give it to the replica now. The verdict is void after any other call to the state machine.
+    /// Pass the request to the replica now. Any other call to the state machine invalidates this decision.
     Pass,
     /// Ask again after the state machine has made progress.
     Wait,
@@ -40,7 +40,7 @@ pub(super) fn refuse(refusal: Refusal) -> GateDecision {
     GateDecision::Answer(Reply::Refused(refusal))
 }
 
-/// Whether a step or an unsaved edit concerns the whole of a live chunk.
+/// Whether the entire live chunk is being copied, copied up or cleared, or has an unsaved edit in the version table.
 pub(super) fn is_busy(
     chunk: u32,
     store: &TableStore,
@@ -117,7 +117,7 @@ impl Gate<'_> {
         {
             return GateDecision::Wait;
         }
-        // Any other extent stands for a chunk that is a hole in the parent.
+        // An extent that is not block-aligned means that the whole chunk is a hole in the parent.
         let range = if is_range { extent } else { chunks_extent(chunk, 1) };
         let due = self.inherited(chunk, context.stored) & BlockSet::within(chunk, range.blocks());
         if due.is_empty() {

@@ -1,7 +1,7 @@
 //! Changes to the inherited blocks of a clone.
 //!
-//! The replica's inherited map is derived from its log, so a write of whole blocks takes them over in its own entry.
-//! Only a block that changes in part must be copied up first.
+//! The replica's inherited map is derived from its log, so the entry that writes a whole block also ends its
+//! inheritance. Only a block that changes in part must be copied up first.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ impl BlockInheritance {
         if let Some(refusal) = area.failures.of_table() {
             return refuse(refusal);
         }
-        // A segment with data but no table is taken for a flattened one.
+        // Save the table first, because a segment with data but no table would be mistaken for a flattened clone.
         if !area.store.is_stored() && area.store.is_synced() {
             area.store.save_header();
         }
@@ -78,8 +78,8 @@ impl BlockInheritance {
         GateDecision::Wait
     }
 
-    /// Installs the inherited map in place of the table's bits, and empties it after a flatten. The bits are exact only
-    /// while the segment `is_quiet`: between the copy-ups and replacements that set them.
+    /// Installs the inherited map in place of the table's per-chunk bits, and empties the map after a flatten. The bits are exact
+    /// only while the segment `is_quiet`, that is, while no whole chunk is being copied, copied up or cleared.
     pub(super) fn advance(
         &mut self,
         store: &TableStore,
@@ -121,7 +121,8 @@ impl BlockInheritance {
         }
     }
 
-    /// `Differs` means that a client's write came first. The copy-up is judged again, without those blocks.
+    /// Handles the reply to a copy-up. `Differs` means that a client wrote some of the blocks first, so the copy-up is
+    /// retried without those blocks.
     pub(super) fn filled(&mut self, now: Time, chunk: u32, reply: Reply, failures: &mut Failures) {
         self.filling.entry(chunk).and_modify(|unanswered| *unanswered -= 1);
         self.filling.retain(|_, unanswered| *unanswered > 0);

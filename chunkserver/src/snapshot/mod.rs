@@ -78,7 +78,7 @@ pub(crate) trait Stored {
     fn is_on_hard_disk(&self, chunk: u32) -> bool;
 }
 
-/// The parts through which all others change the snapshot area. [`SegmentSnapshots`] lends them for one call.
+/// The state that all other parts need to change the snapshot area. [`SegmentSnapshots`] lends it for one call.
 #[derive(Debug, Default)]
 struct Area {
     store: TableStore,
@@ -105,13 +105,13 @@ pub(crate) enum Step {
     Preserve { chunk: u32, upto: u64, to: u32 },
     /// Does the work of `Read` and `Preserve` in one entry without payload.
     Copy { chunk: u32, upto: u64, to: u32 },
-    /// Reads or writes this many blocks, to preserve or free single ones.
+    /// Reads or writes this many blocks, as part of preserving or freeing individual blocks.
     Blocks(BlockStep, u32),
     /// Copies up consecutive blocks of a chunk, unless one of them is no longer inherited when it is sequenced.
     Fill { chunk: u32, blocks: u32 },
     /// Writes a clone's inherited contents to the chunk itself.
     CopyUp { chunk: u32 },
-    /// Zeroes the chunks that a predecessor's clear has left stored.
+    /// Zeroes the chunks that a previous primary had begun to clear, but that still have data.
     Zero,
 }
 
@@ -127,8 +127,8 @@ impl Step {
         }
     }
 
-    /// Whether a write is done as soon as it has its place in the log. What depends on it follows it there, and a
-    /// failover keeps a prefix of the log.
+    /// Whether the step's write counts as done once it is sequenced, before it commits. This is safe because the
+    /// dependent writes come later in the log, and a failover keeps a prefix of the log.
     pub(crate) fn ends_when_sequenced(self) -> bool {
         match self {
             // The rewrite of a large index waits for each chunk, so that it does not flood the journal.
@@ -145,13 +145,13 @@ pub(crate) struct Context<'a> {
     pub(crate) stored: &'a dyn Stored,
     /// The [blocks](Step::blocks) that further steps may hold. The last step to start may exceed it.
     pub(crate) budget: usize,
-    /// The records of the block index that may be loaded.
+    /// The number of block index records that the shard allows this segment to load.
     pub(crate) granted_records: usize,
     /// The shard waits to evict the block index, so no further pack may be emptied.
     pub(crate) is_evicting: bool,
     /// The call may prune a slice of the block index.
     pub(crate) may_prune: bool,
-    /// The blocks of the table and the index that the call has decoded, pruned or encoded.
+    /// The number of table and index blocks that the call has decoded, pruned or encoded.
     pub(crate) work: usize,
     /// The store can take a client's write now.
     pub(crate) has_room: bool,

@@ -90,7 +90,8 @@ impl SegmentSnapshots {
         if !self.area.failures.is_paused() {
             self.copies.advance(now, &mut self.area, context);
             self.blocks.advance(now, &mut self.area, context);
-            // The round and the sweep come last, so that they include the edits and the garbage of this call.
+            // The table's save round and the garbage sweep start last, so that they include the edits and the garbage
+            // of this call.
             if self.area.store.is_round_due() {
                 self.area.store.start_round(context);
             }
@@ -101,12 +102,12 @@ impl SegmentSnapshots {
 
     fn follow_record(&mut self, context: &Context<'_>) {
         let store = &mut self.area.store;
-        // A marker must follow every entry of a clear.
+        // Wait for an unfinished clear, because a cut's marker must come after all the log entries of that clear.
         if store.is_current() || store.has_round() || self.whole_chunks.has_clear() {
             return;
         }
         self.needs_pruning |= store.follow(&self.set);
-        // A predecessor may have removed the snapshot from the header, and nothing else.
+        // A previous primary may have removed the deleted snapshot from the header without freeing its blocks.
         if self.needs_pruning && !self.set.deleted.is_empty() {
             self.blocks.schedule_pruning();
         }
@@ -164,8 +165,8 @@ impl SegmentSnapshots {
         }
     }
 
-    /// Turns the reply to a probe into the client's, or starts the next probe. [`GateDecision::Wait`] means that `action`
-    /// must be judged again.
+    /// Converts a probe's reply into the reply for the client, or starts the next probe. [`GateDecision::Wait`] means
+    /// that `action` must be judged again.
     pub(crate) fn probed(
         &mut self,
         action: &Action<Payload>,
@@ -176,8 +177,8 @@ impl SegmentSnapshots {
         self.view().probed(action, probe, reply, context)
     }
 
-    /// The stored chunk in which `snapshot` or the live volume finds a chunk at this moment, and the blocks that it
-    /// finds there. Returns `None` if a read would have to wait.
+    /// Returns the stored chunk that currently holds `chunk` for `snapshot` or the live volume, and the blocks that may
+    /// be read from there. Returns `None` if a read would have to wait.
     pub(crate) fn stored_blocks(
         &mut self,
         snapshot: u64,
@@ -190,7 +191,7 @@ impl SegmentSnapshots {
         self.view().stored_blocks(snapshot, chunk, stored)
     }
 
-    /// Must follow each pass over the waiting requests, so that a refusal does not outlive them.
+    /// Forgets the recorded refusals. Must be called after each pass over the waiting requests, so that later requests try again.
     pub(crate) fn end_pass(&mut self) {
         self.area.failures.end_pass();
         self.blocks.end_pass();
@@ -264,7 +265,7 @@ impl SegmentSnapshots {
         match self.area.store.answered(step, reply, self.durability, context) {
             Ok(()) => {}
             Err(SaveError::Transient) => self.area.failures.pause(now),
-            // The first header was needed either by a cut or by a change to a clone.
+            // There was no space for the table's first header. A cut or a change to a clone may be waiting for it, so fail both.
             Err(SaveError::NoSpace) => {
                 self.cut.fail();
                 self.area.failures.fail_table(Refusal::NoSpace);
@@ -272,7 +273,7 @@ impl SegmentSnapshots {
         }
     }
 
-    /// Whether reads of the live volume need no verdict.
+    /// Whether reads of the live volume may go straight to the replica, without a call to `judge`.
     pub(crate) fn passes_reads(&self) -> bool {
         match self.area.store.loading() {
             Loading::Done => !self.area.store.table().origin().is_clone(),

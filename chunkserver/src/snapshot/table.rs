@@ -23,8 +23,8 @@ use super::{
 
 /// The chunk that holds the table.
 pub(crate) const TABLE_CHUNK: u32 = SNAPSHOT_AREA.start;
-/// Snapshots that fit in the header. The metadata cluster allows fewer, which leaves room for those that a
-/// restore has forgotten.
+/// The number of snapshots that fit in the header. The metadata cluster allows fewer, which leaves room for snapshots
+/// that it no longer knows after a restore from backup.
 pub(super) const SNAPSHOTS_MAX: usize = 320;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -93,7 +93,7 @@ pub(crate) enum Source {
 pub(crate) struct Table {
     /// Snapshot ids, each with the number of segments that it includes.
     snapshots: BTreeMap<u64, u32>,
-    /// A listed snapshot whose cut is being prepared. It follows the live volume until writes are held. Not stored.
+    /// A listed snapshot whose cut is being prepared. It sees the live volume's changes until writes are held. Not persisted.
     tentative: Option<u64>,
     origin: Origin,
     block_index: IndexHeader,
@@ -143,7 +143,7 @@ impl Table {
         self.origin.is_clone() && !self.own.contains(&chunk)
     }
 
-    /// Snapshots with higher ids see the live chunk.
+    /// The highest snapshot id for which `chunk` has been preserved, or 0. Snapshots with higher ids see the live chunk.
     pub(super) fn preserved_upto(&self, chunk: u32) -> u64 {
         let newest = self.index.range((chunk, 0)..=(chunk, u64::MAX)).next_back();
         let hole = self.holes.get(&chunk).copied().unwrap_or(0);

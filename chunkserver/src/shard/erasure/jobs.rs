@@ -25,12 +25,12 @@ use crate::{
     store::chunk_extent,
 };
 
-/// Reads of a chunk for the base writer before the chunk is left out.
+/// Attempts to read a chunk for a new base, after which the chunk is left out of the base.
 const READ_ATTEMPTS: u8 = 3;
-/// Usage reports that are repeated per tick, for a new meta leader, and the pause between two rounds.
+/// Usage reports are resent so that a new meta leader learns them: this many per tick, with a pause after each full round.
 const REPEATS_PER_TICK: usize = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(4);
-/// Timers are capped, which keeps any cold-after within the clock's range.
+/// Longest sleep of a job, so that a large `cold-after` setting cannot overflow the clock.
 const SLEEP_MAX: Duration = Duration::from_hours(24);
 
 struct Tracked {
@@ -44,11 +44,11 @@ struct Tracked {
 pub(super) struct Jobs {
     tracked: BTreeMap<ReplicaId, Tracked>,
     pub(super) schedule: Schedule,
-    /// The build that has the shard's base writer.
+    /// The replica and base that currently use the shard's base writer.
     writing: Option<(ReplicaId, BaseId)>,
     /// The replicas that wait for the base writer, oldest first.
     queued: VecDeque<ReplicaId>,
-    /// The last replica whose usage the current round has repeated.
+    /// The last replica whose usage report was resent in the current round.
     repeated: Option<ReplicaId>,
     repeat_due: Time,
 }
@@ -74,7 +74,7 @@ impl Context<'_> {
 }
 
 impl Erasure {
-    /// Must follow every new record of a replica, its activation and its removal.
+    /// Schedules a replica's coding job. Must be called after every new record, and after the replica's activation or removal.
     pub(in crate::shard) fn wake(&mut self, cx: &Context<'_>, replica: ReplicaId) {
         let record = cx.replicas.record_of(replica);
         if record.is_some_and(|record| !record.coding.is_empty())
@@ -85,7 +85,7 @@ impl Erasure {
         }
     }
 
-    /// Runs the job after the last thaw in progress, if that may have freed a draining base.
+    /// Schedules the job if the segment has a draining base, which the thaws that have just finished may have freed.
     pub(super) fn wake_drained(&mut self, cx: &Context<'_>, replica: ReplicaId) {
         let record = cx.replicas.record_of(replica);
         if record.is_some_and(|r| r.coding.bases.iter().any(|b| b.state == BaseState::Draining)) {
@@ -134,8 +134,8 @@ impl Erasure {
         }
     }
 
-    /// Drops a job whose term has ended, and everything about a replica that no longer needs one. Returns whether
-    /// the replica is tracked.
+    /// Replaces or drops a replica's job if its term as primary has changed, and stops tracking a replica whose record
+    /// no longer mentions coding. Returns whether the replica is still tracked.
     fn renew_job(&mut self, cx: &mut Context<'_>, now: Time, id: ReplicaId) -> bool {
         let is_tracked = cx.replicas.record_of(id).is_some_and(|record| !record.coding.is_empty());
         let jobs = &mut self.jobs;
@@ -212,7 +212,7 @@ impl Erasure {
             let unwritten: ChunkSet = unwritten.map(|(chunk, _)| *chunk).collect();
             cold = unwritten.difference(&cx.tiering.read_hot(record.segment, now, cold_after));
             if cold != unwritten {
-                // Reads wake no job, and neither does their absence.
+                // Some chunks are kept warm only by reads. No event signals that the reads have stopped, so check again later.
                 let again = (cold_after / 4).max(Duration::from_secs(1));
                 next = Some(next.map_or(again, |next| next.min(again)));
             }

@@ -143,7 +143,7 @@ impl Holder {
         self.deleted.clear();
     }
 
-    /// Records the state of the devices of a fragment that the store holds. Returns false if `id` is no local fragment.
+    /// Records the device state of a fragment that is out of service. Returns false if `id` is not a local fragment.
     pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<ServiceState>) -> bool {
         let Some(held) = self.held.get(&id) else { return false };
         let state = state.unwrap_or(ServiceState::Failed);
@@ -154,7 +154,7 @@ impl Holder {
         true
     }
 
-    /// Returns a fragment to service with its device.
+    /// Puts a fragment back in service after its device has returned.
     pub(super) fn resume(&mut self, contents: &Contents, found: &Recovered) {
         self.outages.remove(&found.replica);
         self.changed.insert(found.segment);
@@ -303,7 +303,7 @@ impl Holder {
             }
             context.space.claim(id, stripe);
         }
-        // A rebuild has charged its pieces before fetching them.
+        // Only a new base is charged here. A rebuild has already charged its pieces to the budget before fetching them.
         if placement(context, request).is_some_and(|base| base.state == BaseState::Building) {
             charge(context.store.contents, context.now, Class::Coding, (id, stripe));
         }
@@ -392,7 +392,7 @@ impl Holder {
         let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
         let id = request.fragment();
         let stripe = request.body.stripe;
-        // The store skips the pieces of a fragment that it holds.
+        // The store skips writes to a fragment whose device is out of service, so the sender must retry.
         if self.outages.contains_key(&id) {
             return self.finish(context, tag, |request| request.reply(Kind::Busy));
         }
@@ -447,7 +447,8 @@ impl Holder {
             Err(error) if error.is_of_these_bytes() && is_put => {
                 self.piece_read(context, tag, None);
             }
-            // A lossy read marks bad blocks, but fails if the whole device is unreadable, which may pass.
+            // Retry with a lossy read, which marks bad blocks. It fails only if the whole device is unreadable, which
+            // may be temporary.
             Err(error)
                 if error.is_of_these_bytes() && !is_repeated && !self.outages.contains_key(&id) =>
             {

@@ -59,8 +59,8 @@ pub(super) const TAGS: u64 = 1 << 63;
 /// A result for the primary.
 #[derive(Debug)]
 pub(super) enum FragmentEvent {
-    /// The verified data of a [`Service::fetch`]. The refusal is `Busy` while fragments may return, and
-    /// `Corrupt` if too few can.
+    /// The verified data of a [`Service::fetch`]. The refusal is `Busy` while unavailable fragments may still return,
+    /// and `Corrupt` if too few can return to decode the data.
     Fetched { ticket: u64, result: Result<Payload, Refusal> },
     /// A build has ended. If every fragment is durable and verified, `hashes` is present and indexed by column.
     BuildEnded { segment: SegmentId, base: BaseId, hashes: Option<Vec<FragmentHash>> },
@@ -109,7 +109,7 @@ impl Fragments {
         Self { shared: Shared::new(run), parts: Parts::default() }
     }
 
-    /// Moves the work to threads and shares `budget` with the server's other shards. The result is notified when
+    /// Moves the work to threads and shares `budget` with the server's other shards. The returned `Notify` fires when
     /// [`Shard::end_turn`] has work to do.
     pub(super) fn start_threads(&mut self, budget: CodingBudget) -> io::Result<Arc<Notify>> {
         self.shared.budget = budget;
@@ -156,7 +156,7 @@ impl Fragments {
         self.parts.holder.delete(id);
     }
 
-    /// Records the state of the devices for which the store holds `id`. Returns whether `id` is a fragment.
+    /// Records the state of the devices whose outage keeps `id` out of service. Returns whether `id` is a fragment.
     pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<ServiceState>) -> bool {
         self.parts.holder.set_outage(id, state)
     }
@@ -350,7 +350,7 @@ impl Service<'_> {
         self.parts.holder.written(&mut self.context, tag);
     }
 
-    /// Takes the scrub's verdict on a chunk of `id`, which may not be a fragment.
+    /// Handles the scrub's result for a chunk of `id`. Does nothing if `id` is not a fragment.
     pub(super) fn scrubbed(&mut self, id: ReplicaId, extent: Extent, is_corrupt: bool) {
         if is_corrupt {
             self.parts.holder.damage(&self.context, id, extent.chunks().start);

@@ -63,7 +63,8 @@ pub(in crate::shard) struct OpenRequests {
     sessions: BTreeMap<SessionKey, Rc<Connections>>,
 }
 
-/// A client chooses its session id, so the id alone would let it supersede the connections of other clients.
+/// Identifies a client session. The id alone is not enough: a client chooses it, and could supersede another client's
+/// connections.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SessionKey {
     volume: VolumeId,
@@ -109,7 +110,7 @@ struct Open {
 /// A client's connection.
 pub struct Client {
     session: SessionKey,
-    /// The entry of `session`, so that a request needs no look-up.
+    /// The entry for `session` in `OpenRequests::sessions`, cached so that a request needs no look-up.
     connections: Rc<Connections>,
     connection: u64,
     outlet: Rc<dyn Outlet>,
@@ -217,7 +218,8 @@ impl Shard {
 
     fn may_open(&self, segment: SegmentId) -> bool {
         let held = &self.open.held;
-        // A request without a replica is refused at once, and the client needs the redirect.
+        // A request for a segment without a local replica is always admitted: it is refused at once, with a redirect
+        // that the client needs.
         OPEN.admits_anyone(held, 1)
             || self
                 .replicas
@@ -288,7 +290,7 @@ impl Shard {
         kind: Option<Kind>,
         locating: Option<Box<Locating>>,
     ) -> RequestId {
-        // A snapshot never changes, so its readers need not delay the volume's next holder.
+        // Only live reads get a lease. A snapshot never changes, so its readers need not delay the volume's next holder.
         let grants_lease =
             matches!(&request.action, Action::Locate(asked) if asked.snapshot == LIVE);
         self.open.last += 1;
@@ -365,10 +367,10 @@ impl Shard {
         self.reply(id, Reply::Refused(refusal));
     }
 
-    /// Gives a write the current epoch, if this primary has served without interruption since the write's own (rule 1).
+    /// Updates a write to the current epoch, if this primary has served without interruption since the write's epoch (rule 1).
     ///
-    /// A refusal would make the client do the same, but each queued payload would cross its link twice. Other requests
-    /// are cheap to repeat, and their redirect keeps the client's route current.
+    /// After a refusal the client would resend the write in the new epoch, so each queued payload would cross its link
+    /// twice. Other requests are cheap to repeat, and their redirect keeps the client's route current.
     fn renew_epoch(&self, replica: ReplicaId, request: &mut Request<Payload>) {
         if matches!(request.action, Action::Write { .. } | Action::CopyUp { .. })
             && let Some(replica) = self.replicas.get(replica)

@@ -39,7 +39,8 @@ const KEEPALIVE: Duration = Duration::from_millis(250);
 /// The receiver of a shard's notices to another shard. No replica has this id, so older versions ignore them.
 const NOBODY: ReplicaId = ReplicaId(0);
 
-/// A keepalive that reports that the shard lacks replica `from`, or with [`NOBODY`] that a connection is saturated.
+/// Builds a keepalive that tells a peer that this shard lacks replica `from`. If `from` is [`NOBODY`], it reports a
+/// saturated connection instead.
 fn notice(segment: SegmentId, from: ReplicaId) -> Wire {
     Wire { segment, from, to: NOBODY, epoch: Epoch(0), message: ToPrimary::KEEPALIVE.into() }
 }
@@ -213,8 +214,8 @@ impl Peers {
         Some(is_admitted)
     }
 
-    /// If `answer` asks for entries again, drops those that still wait for its sender. They follow a gap, and each
-    /// probe among them would cause another retransmission.
+    /// If `answer` requests a retransmission, drops the entries that are still queued for the replica that sent it.
+    /// They follow a gap in its log, and each probe among them would cause another retransmission.
     fn discard_refused(&self, peer: PeerShard, answer: &Wire) {
         let flow = match answer.message {
             PeerMessage::Answer(ToPrimary::Mismatch { .. }) => Flow::Volume(answer.segment.volume),
@@ -309,9 +310,9 @@ impl Hearing {
 }
 
 impl Shard {
-    /// Whether the driver must keep a client's frame, and read no further ones, because a member's link is saturated
-    /// and either the volume has its share of the queue or the primary is still activating. The driver asks again
-    /// after a [`TICK`](crate::shard::TICK).
+    /// Whether the driver must delay a client's frame and stop reading that connection. This happens if a member's link
+    /// is saturated, and either the volume has filled its share of the send queue or the primary is still activating.
+    /// The driver asks again after a [`TICK`](crate::shard::TICK).
     #[inline]
     pub fn holds_back(&self, frame: &Frame) -> bool {
         let Frame::Request { request, .. } = frame else { return false };
@@ -320,8 +321,8 @@ impl Shard {
             && (self.has_full_link(request.segment) || self.activates_slowly(request.segment))
     }
 
-    /// Whether the segment's activation waits for saturated links. Refused writes would return at once, and compete
-    /// with the log tail for those links.
+    /// Whether the segment's activation waits for saturated links. Clients would retry refused writes at once, and the
+    /// retries would compete with the log tail for those links.
     fn activates_slowly(&self, segment: SegmentId) -> bool {
         self.replicas.of_segment(segment).is_some_and(|replica| {
             replica.serves().is_none() && replica.activation_waits_for_links(self.local.now())
@@ -472,7 +473,8 @@ impl Shard {
             *link = Link { refused: refused || repeated, ..Link::default() };
         }
         if refused {
-            // The first refusal wakes every primary that needs the peer, and those stay awake.
+            // The first refused connection wakes every primary that needs the peer. They stay awake, so repeats go only
+            // to awake replicas.
             let affected = if repeated { self.awake_at(peer) } else { self.copies_at(peer) };
             for (ours, theirs) in affected {
                 self.step(ours, Event::Refused(theirs));
@@ -541,7 +543,8 @@ impl Shard {
 
     fn take_notice(&mut self, peer: PeerShard, notice: &Wire) {
         if notice.from != NOBODY {
-            // The progress of a saturated link must not excuse a replica that does not exist.
+            // The peer lacks this replica. Treat that as a refused connection, or a saturated link would keep extending
+            // its timeout.
             if let Some(&ours) = self.replicas.by_segment.get(&notice.segment) {
                 self.step(ours, Event::Refused(notice.from));
             }

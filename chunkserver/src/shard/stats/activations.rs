@@ -15,8 +15,8 @@ use crate::{
 
 /// Activations reported per shard (INV-BOUND).
 const REPORTED_MAX: usize = 256;
-/// The number of reports, a minute's worth, for which one entry may wait for a link. Other volumes can keep a link
-/// saturated for ever, which must not hide an activation that has stalled for another reason.
+/// Most reports (a minute's worth) in which one entry's wait for a link counts as progress. Other volumes can keep a
+/// link saturated for ever, which must not hide an activation that has stalled for another reason.
 const WAITS_MAX: u64 = 300;
 
 /// Computes the progress counter for the next report. `steps` grows with each transferred log entry. Between two entries,

@@ -76,7 +76,7 @@ impl Shard {
                 finished.push(segment);
             }
         }
-        // A later record lists a segment again if this server's turn comes.
+        // A later record adds the segment to `comparing` again, in case this server has to report then.
         for segment in finished {
             self.replicas.comparing.remove(&segment);
         }

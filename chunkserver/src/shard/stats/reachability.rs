@@ -13,7 +13,7 @@ use crate::{replica::Time, shard::Shard};
 
 /// A shard publishes every 200 ms. An older observation shows that its event loop has stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
-/// Awake replicas examined per observation (INV-BOUND). A silent peer is silent for all the replicas that it shares.
+/// Awake replicas examined per observation (INV-BOUND). A sample suffices, because a silent peer affects all its replicas.
 const EXAMINED_MAX: usize = 4_096;
 
 #[derive(Debug)]

@@ -133,7 +133,7 @@ impl Context<'_> {
             {
                 copy
             }
-            // A new learner reports its room, which may overtake the primary's first probe.
+            // A new learner's report of its free space may arrive before it has seen the primary's first probe.
             PeerMessage::Answer(ToPrimary::Appended {
                 received: Sequence(0),
                 room,
@@ -161,8 +161,8 @@ impl Streams {
         Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
     }
 
-    /// Moves the work to threads and joins the server's other shards, before any transfer has started. The result
-    /// is notified when [`Shard::advance_streams`] has work to do.
+    /// Moves the work to threads and joins the hub that the server's shards share. Must be called before any transfer
+    /// starts. The returned `Notify` fires when [`Shard::advance_streams`] has work to do.
     pub(super) fn start_threads(
         &mut self,
         hub: Arc<StreamHub>,
@@ -175,7 +175,8 @@ impl Streams {
         Ok(inbox.notifier())
     }
 
-    /// Handles finished jobs, and then returns true: their reads may finish more. Otherwise handles expired waits.
+    /// Handles finished jobs, or expired waits if no job has finished. Returns true in the first case: the caller must
+    /// call again, because the reads that those jobs start may finish more jobs.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
         let reports = self.workers.reports();
         let has_reports = !reports.is_empty();

@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{replica::Time, shard::Outlet};
 
-/// An image is sent as it is once the connection has been idle this long without a reply.
+/// An image is sent uncompressed once the connection has been idle this long without a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// An image is also sent as it is once this many messages wait behind it.
+/// An image is also sent uncompressed once this many messages wait behind it.
 const HELD_MESSAGES_MAX: usize = 1 << 16;
 /// Maximum number of learners for which transfer totals are kept. The oldest replica is evicted first.
 const TOTALS_MAX: usize = 1 << 16;
@@ -41,7 +41,7 @@ enum Stage {
     Found,
     /// The receiver has staged the packed image.
     Unpacked,
-    /// The image is to be sent as it is.
+    /// The image is to be sent without compression or deduplication.
     Plain,
 }
 
@@ -86,7 +86,7 @@ struct Queue {
 /// The traffic to learners.
 #[derive(Default)]
 struct Totals {
-    /// The flag marks totals that were reported, which a later transfer starts afresh.
+    /// Each learner's totals, and whether they have been reported. A later transfer resets reported totals.
     learners: BTreeMap<ReplicaId, (rpc::StreamTotals, bool)>,
     /// The sum over all learners since the shard started.
     sent_bytes: u64,
@@ -149,7 +149,7 @@ impl Sender {
         self.images.values().filter(is_held).count() as u64 * CHUNK_BYTES
     }
 
-    /// Sums the traffic that filled `replicas`.
+    /// Sums the traffic that was sent to the learners in `replicas`, and marks their totals as reported.
     pub(in crate::shard) fn report(&mut self, replicas: &[u64]) -> rpc::StreamTotals {
         let mut sum = rpc::StreamTotals::default();
         for &replica in replicas {

@@ -41,7 +41,7 @@ const STORE_TIERS: [Tier; TIERS] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
 /// Shortest intervals at which a segment's heat is sent to its other replicas, and saved.
 const SHARE_PERIOD: Duration = Duration::from_secs(2);
 const SAVE_PERIOD: Duration = Duration::from_secs(5);
-/// Idle segments are saved this often, so that restarts do not keep resetting their ages.
+/// The heat of idle segments is saved this often, so that restarts do not keep resetting their ages.
 const SAVE_ALL_PERIOD: Duration = Duration::from_hours(1);
 /// Ticks between saves, each of which syncs the catalog.
 const TICKS_PER_SAVE: u64 = 4;
@@ -60,14 +60,14 @@ struct Moving {
 pub(super) struct Tiering {
     policy: ShardTiering,
     off: bool,
-    /// False until the first orders, because a move could violate a rule.
+    /// False until the first tiering rules arrive from meta, because an earlier move could violate a rule.
     may_move: bool,
-    /// The source devices of the moves that the budget has yet to admit. The device is known only once the policy has
-    /// chosen a move, so each is paid for before the next one starts.
+    /// The source devices of started moves that are not yet charged to the budget. The device is known only once the
+    /// policy has chosen a move, so each move is charged after it starts, but before the next one is chosen.
     unpaid: VecDeque<usize>,
     /// The unfinished moves, keyed by the id of their store request.
     moving: BTreeMap<u64, Moving>,
-    /// The chunk of the latest promotion on a guess, until that move ends.
+    /// The chunk of the latest speculative promotion (a guess), until that move ends.
     guess: Option<ChunkId>,
     last_tag: u64,
     /// Finished moves by source and target tier.
@@ -77,7 +77,7 @@ pub(super) struct Tiering {
     unshared: Backlog,
     unsaved: Backlog,
     save_all_at: Duration,
-    /// The volumes whose new chunks do not start on the fastest tier.
+    /// The tier of new chunks, for each volume whose new chunks do not start on the fastest tier.
     homes: BTreeMap<u64, usize>,
     /// The volume and cell size of each heat map that the metadata cluster wants.
     maps: Vec<(u64, u64)>,
@@ -175,7 +175,8 @@ impl Tiering {
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
             self.policy.discover(ChunkId { segment, chunk }, now, cx);
         }
-        // A former primary still has pieces, and a primary may have filled some since the write's request.
+        // Drop the cached pieces that the write covers. A former primary still has some, and a primary may have cached
+        // more since the request arrived.
         let access =
             Access { segment, offset: extent.offset(), bytes: extent.len(), is_read: false };
         self.policy.drop_pieces(&access);
@@ -221,7 +222,7 @@ impl Tiering {
         let Self { policy, homes, .. } = self;
         let home = |(volume, _)| Some((volume, policy.home_tier(volume)?));
         let old = std::mem::replace(homes, policy.census().filter_map(home).collect());
-        // A new replica gets its home in `load_heat`, so only a change concerns the others.
+        // A new replica gets its home tier in `load_heat`, so update only the volumes whose home tier has changed.
         let volumes = old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys());
         for &volume in volumes.filter(|volume| old.get(volume) != homes.get(volume)) {
             let tier = homes.get(&volume).map(|&tier| STORE_TIERS[tier]);
@@ -345,14 +346,14 @@ impl Tiering {
         }
         let time = cx.local.now();
         let now = cx.uptime();
-        // Promotions that requests have triggered lower those requests' latency.
+        // Promotions that client requests have triggered are urgent, because they lower the clients' latency.
         cx.pace.allowance.set_urgent(Class::Tiering, self.policy.has_queued());
         // Each move in flight queues 1 MiB ahead of client reads on the slow device.
         let in_flight_max = if cx.pace.has_clients(time) { MOVES_MAX / 2 } else { MOVES_MAX };
         for _ in 0..MOVES_MAX {
             let mut pay = |at: &mut usize| {
                 let device = &cx.contents.devices()[*at];
-                // A waiting guess gets the idle time of the device, which the budget would leave to clients.
+                // A queued speculative promotion may use an idle device, even though the budget would leave that time to clients.
                 let takes_idle_time = self.policy.has_guesses() && device.is_idle();
                 takes_idle_time && cx.pace.allowance.admit_idle_move(&mut device.budget(), time)
                     || cx.pace.admit(device, time, Work::Move)
@@ -362,7 +363,8 @@ impl Tiering {
                 return;
             }
             self.update_rooms(cx);
-            // One guess at a time reads from a slow device, so that guesses delay a miss by one move at most.
+            // Only one speculative promotion at a time reads from a slow device, so a client's read waits for at most
+            // one of them.
             let may_guess = self.guess.is_none_or(|chunk| cx.is_buffered(chunk));
             let Some((first, eviction)) = self.policy.choose_move(now, may_guess) else {
                 return self.regroup.start_moves(cx);

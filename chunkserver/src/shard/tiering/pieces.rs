@@ -1,4 +1,5 @@
-//! Keeps the store's pieces in step with the policy, and loads pieces in the idle time of slow devices.
+//! Keeps the store's pieces (parts of slow chunks, cached on the fastest tier) in step with the policy, and loads
+//! pieces in the idle time of slow devices.
 
 use std::time::Duration;
 
@@ -47,7 +48,8 @@ pub(super) fn access(
     reconcile(policy, cx);
 }
 
-/// Exchanges the changes of both sides. It must follow each fill or load, which may have evicted its own pieces.
+/// Reports loaded and lost pieces to the policy, and removes the pieces that the policy has dropped. Must be called
+/// after each fill or load, because the policy may already have evicted some of the new pieces.
 pub(super) fn reconcile(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     for event in cx.reads.pieces.take_events() {
         match event {
@@ -60,14 +62,14 @@ pub(super) fn reconcile(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     }
 }
 
-/// Returns the slots that pieces have no room for.
+/// Frees the slots that pieces occupy beyond the policy's limit.
 pub(super) fn shrink(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     reconcile(policy, cx);
     cx.reads.pieces.limit(policy.piece_room());
     reconcile(policy, cx);
 }
 
-/// Starts the next load if its device is idle. A miss then waits for one load at most.
+/// Starts loading the next pieces if their device is idle, so that a client's cache miss waits for one load at most.
 pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     let Some(chunk) = policy.next_loaded_chunk() else { return };
     let contents = cx.contents;

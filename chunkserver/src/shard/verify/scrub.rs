@@ -18,7 +18,8 @@ use crate::{
 pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Divisor of the rate while blocks are scattered. They cost one read each, and will soon be compacted.
 const SCATTERED_SHARE: u64 = 4;
-/// A pass recounts its chunks and saves its position this many times per interval, and at least this often.
+/// The scrub recounts its chunks and saves its position this many times per scrub interval, and at least once per
+/// `CHECKPOINT_PERIOD_MAX`.
 const CHECKPOINTS: u32 = 32;
 const CHECKPOINT_PERIOD_MAX: Duration = Duration::from_secs(30);
 
@@ -32,7 +33,7 @@ type Chunk = (ReplicaId, u32);
 /// Position and schedule of the scrub, which reads one chunk at a time.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Scrub {
-    /// A cap of 0 disables scrubbing.
+    /// The schedule of the current pass. A rate cap of 0 disables scrubbing.
     pass: ScrubPass,
     /// The time up to which `pass.age` is counted.
     aged_at: Option<Time>,
@@ -42,7 +43,7 @@ pub(in crate::shard) struct Scrub {
     is_full_pass: bool,
     /// The age of the pass at its last checkpoint, or `None` before its chunks have been counted.
     checkpoint: Option<Duration>,
-    /// Whether the catalog has a position.
+    /// Whether the catalog has a saved scrub position.
     is_saved: bool,
     reading: Option<Chunk>,
     /// Chunks whose repair failed. They are retried because an intact replica may have been offline.
@@ -59,8 +60,8 @@ impl Scrub {
         }
     }
 
-    /// Continues the saved pass. Without one, starts after `fallback`: a varying start lets a server that is restarted
-    /// before it can save a position cover all replicas.
+    /// Continues the saved pass, or starts after replica `fallback` if there is none. The caller varies `fallback`, so
+    /// that all replicas are covered even if the server keeps restarting before it can save a position.
     pub(in crate::shard) fn resume(
         &mut self,
         saved: Option<ScrubRow>,
@@ -71,7 +72,7 @@ impl Scrub {
             self.is_full_pass = row.is_full_pass;
             self.is_saved = true;
             self.pass.age = Duration::from_millis(row.age_ms);
-            // The clock starts at boot, so this counts the downtime of a process, and too little after a reboot.
+            // The clock starts at boot, so the age includes the downtime of a process restart, but is too low after a reboot.
             self.aged_at = Some(Time(row.saved_at_us));
         } else if let Some(replica) = fallback {
             self.last = Some((replica, u32::MAX));

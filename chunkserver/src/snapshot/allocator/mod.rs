@@ -48,7 +48,7 @@ pub(super) struct Allocator {
 }
 
 impl Allocator {
-    /// A use takes precedence, so that the assertions notice garbage that is still needed.
+    /// Returns the chunk's state. `Used` takes precedence, so that the assertions catch a needed chunk that is listed as garbage.
     fn state(&self, chunk: u32, table: &Table) -> ChunkUse {
         let index = INDEX_CHUNKS.start..index_end(table);
         if table.has_version_in(chunk) || index.contains(&chunk) || self.packs.contains(chunk) {
@@ -98,7 +98,7 @@ impl Allocator {
         }
     }
 
-    /// Ends a reservation, and spares the sweep if the chunk has no data.
+    /// Ends a reservation like `release_version`, but does not mark the chunk as garbage if it has no data.
     pub(super) fn cancel_version(&mut self, chunk: u32, table: &Table, stored: &dyn Stored) {
         self.release_version(chunk, table);
         if !stored.holds(chunk) {
@@ -106,7 +106,7 @@ impl Allocator {
         }
     }
 
-    /// Finds the versions that a deletion or a failover has left without a record.
+    /// Marks as garbage the stored versions that the table does not list, which a deletion or a failover can leave behind.
     pub(super) fn collect_versions(&mut self, table: &Table, stored: &dyn Stored) {
         for chunk in stored.chunks() {
             let is_needed = matches!(self.state(chunk, table), ChunkUse::Used | ChunkUse::Reserved);
@@ -129,7 +129,7 @@ impl Allocator {
         !self.garbage.contains(&chunk) && !self.sweeping.contains(&chunk)
     }
 
-    /// Replaces all knowledge of the packs, and returns those to empty.
+    /// Rebuilds the state of the packs from `references`, and returns the sparse packs that should be emptied.
     pub(super) fn reset_packs(&mut self, references: References) -> SparsePacks {
         self.packs.reset(references)
     }
@@ -155,7 +155,7 @@ impl Allocator {
         self.packs.reopen(pack);
     }
 
-    /// Finds the packs without records, and the chunks beyond the end of the index.
+    /// Marks as garbage the packs without records, and the chunks beyond the end of the index.
     pub(super) fn collect_packs(&mut self, table: &Table, stored: &dyn Stored) {
         let first = index_end(table);
         let is_unused = |chunk: &u32| *chunk >= first && !self.packs.contains(*chunk);
@@ -175,7 +175,7 @@ impl Allocator {
         }
         self.sweeping = first..first + count;
         assert!(first > TABLE_CHUNK, "INV-AREA: a sweep spares the live chunks and the table");
-        // Packs are exempt: a corrupt index that is loaded again can name any of them.
+        // Packs are not checked, because a corrupt index that is loaded again can refer to any pack.
         for chunk in self.sweeping.clone().filter(|&chunk| chunk < INDEX_CHUNKS.end) {
             let state = self.state(chunk, table);
             assert_eq!(state, ChunkUse::Sweeping, "INV-AREA: swept chunk {chunk} has no use");

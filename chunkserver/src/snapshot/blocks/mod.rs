@@ -92,7 +92,7 @@ pub(super) enum Need {
 /// The memory that a segment's block index has and needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IndexState {
-    /// The records in memory. Those that appends need are not counted, since they are never evicted.
+    /// The number of evictable records in memory. The records that appends need are never evicted, and so are not counted.
     pub(crate) cached: usize,
     /// The number of index records to load once [`Context::granted_records`] allows it.
     pub(crate) wanted: usize,
@@ -107,7 +107,7 @@ pub(crate) struct IndexState {
 struct Upkeep {
     /// A request waits for the complete index.
     load: bool,
-    /// The index may have records that no snapshot resolves to.
+    /// The index may have records that no snapshot uses.
     prune: bool,
     /// Some chunks of the index and the packs may be unused.
     trim: bool,
@@ -285,7 +285,8 @@ impl Blocks {
             self.upkeep.load = true;
             return Need::Wait;
         };
-        // A repeated trim of free space would otherwise preserve the data around it for every snapshot.
+        // A zeroing preserves only its own blocks. Otherwise a repeated trim of free space would preserve the
+        // neighbouring data for every snapshot.
         let wanted =
             if change.zeroes { missing } else { self.coverage.widen(change, missing, context) };
         let pending = self.coverage.pending_count();
@@ -326,14 +327,14 @@ impl Blocks {
     pub(super) fn advance(&mut self, now: Time, area: &mut Area, context: &mut Context<'_>) {
         self.index.expire_damage(now);
         self.write_index(area, context);
-        // Loading and pruning change the positions that an evacuation relies on.
+        // Skip maintenance while a sparse pack is being emptied, because loading and pruning change the positions of its records.
         if self.may_start(area) && !self.compaction.is_running() {
             self.maintain(area, context);
         }
         if context.may_prune && area.store.is_index_synced() {
             self.prune_slice(area, context);
         }
-        // An evicted index may wait long for memory, and its packs are known, so writes continue until it is loaded.
+        // An evicted index may wait long for memory before it can be pruned. The packs' usage is still known, so rounds continue.
         let is_evicted = self.index.get().is_some_and(|index| !index.is_complete());
         let awaits_pruning = self.upkeep.prune && !is_evicted && !self.compaction.is_running();
         if self.may_start(area) && !awaits_pruning {
@@ -341,7 +342,7 @@ impl Blocks {
         }
     }
 
-    /// New work needs a committed header, because a successor reads the index as that header describes it.
+    /// Whether new work may start. The header must be committed first, because the next primary reads the index according to it.
     fn may_start(&self, area: &Area) -> bool {
         self.is_between_rounds() && area.store.is_index_synced()
     }
@@ -537,7 +538,7 @@ impl Blocks {
         }
     }
 
-    /// Queues a live block for the next round, unless the change that waits for it leaves it as it is.
+    /// Queues a live block that has been read for the next round, unless it is already zero and the waiting change zeroes it.
     fn block_read(&mut self, record: Record, data: Payload, zeroes: bool) {
         let data = Some(data).filter(|data| !is_zero(data));
         if data.is_some() || !zeroes {
@@ -574,7 +575,7 @@ impl Blocks {
         let blocks = self.index.end_extension();
         let table = area.store.table();
         match refusal {
-            // The table may be in the course of being dropped.
+            // The last snapshot is gone, so the table may be in the middle of being dropped. Leave its header unchanged.
             None if table.snapshots().is_empty() => self.upkeep.trim = true,
             None => area.store.set_index(IndexHeader { blocks, ..table.index() }),
             Some(refusal) => {
