@@ -27,7 +27,7 @@ pub(super) enum Loading {
     #[default]
     Wanted,
     Running,
-    /// No replica has an intact table. The read is repeated, because one may return.
+    /// No replica has an intact table. The read is repeated, because a replica with an intact table may come back.
     Corrupt {
         rereading: bool,
     },
@@ -45,7 +45,8 @@ pub(super) enum Edit {
     Index,
     /// A version or the inheritance of this live chunk, on which changes to the chunk depend.
     Chunk(u32),
-    /// A version that [`Step::Copy`] has created of this live chunk. Changes to the chunk need only follow it in the log.
+    /// A version of this live chunk, created by [`Step::Copy`]. Changes to the chunk must follow the edit in the log, but
+    /// need not wait for its commit.
     Copy(u32),
 }
 
@@ -154,14 +155,14 @@ impl TableStore {
         let next = match self.loading {
             Loading::Running | Loading::Corrupt { rereading: true } | Loading::Done => return,
             Loading::Wanted if !context.stored.holds(TABLE_CHUNK) => {
-                // A clone saves its table before any data, so data without a table follows a flatten.
+                // A clone saves its table before it stores any data. If it has data but no table, it must have been flattened.
                 if set.origin.is_clone() && context.stored.chunks().is_empty() {
                     self.table.assume_origin(set.origin);
                 }
                 self.loading = Loading::Done;
                 return;
             }
-            // Deleting every snapshot is the way out of a lost table.
+            // A corrupt table is replaced once all snapshots are deleted and the segment is not a clone.
             Loading::Corrupt { .. } if set.live.is_empty() && !set.origin.is_clone() => {
                 self.loading = Loading::Done;
                 self.is_stored = true;
@@ -218,13 +219,14 @@ impl TableStore {
         self.edit(Edit::Index).set_index(header);
     }
 
-    /// Must follow every change to the record's snapshots.
+    /// Call this after every change to the snapshots in the segment's record.
     pub(super) fn mark_behind(&mut self) {
         self.is_behind = true;
     }
 
-    /// Applies the record's deletions and origin, and returns whether a snapshot was removed. A snapshot that the record
-    /// does not mention stays: after a metadata restore, the table knows better than the record.
+    /// Applies the deletions and the origin from the segment's record, and returns whether a snapshot was removed. A
+    /// snapshot that the record does not mention stays, because after a metadata restore the table is newer than the
+    /// record.
     pub(super) fn follow(&mut self, set: &SnapshotSet) -> bool {
         assert!(self.round.is_none(), "INV-TABLE: the snapshot list changes between rounds");
         self.is_behind = false;
@@ -309,7 +311,7 @@ impl TableStore {
             context.submit(Step::Flush, Action::Flush { acked: round.last });
             return Ok(());
         }
-        // A refused flush leaves the blocks in the log.
+        // Even if the flush was refused, the table's blocks are already in the log.
         self.is_stored |= step == Step::Flush;
         self.end_round()
     }

@@ -30,7 +30,7 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 /// The assumption under which a request to the replica was made. The segment may change while that request runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
-    /// The replica's answer is discarded. Asking for it waits for a lease and for earlier writes.
+    /// The replica's answer is discarded. The request only waits until the replica has a lease and earlier writes are done.
     Barrier,
     /// Like `Barrier`, and the replica grants a lease on the inherited blocks.
     Lease,
@@ -42,18 +42,18 @@ pub(crate) enum Probe {
 /// A read of a snapshot, which takes one read of the replica for each place that its blocks come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gather {
-    /// The blocks that `data` has, numbered from the first of the request.
+    /// The blocks that have already been read into `data`, numbered from the first block of the request.
     found: BlockSet,
     data: Vec<u8>,
     /// The blocks that are being read, numbered likewise.
     reading: Range<u32>,
     /// The block of the replica at which that read starts.
     reading_at: u32,
-    /// The blocks of that read that the snapshot found there when it started. It may span others, such as an inherited
-    /// block that is copied up only later.
+    /// The blocks of `reading` that belonged to the snapshot when the read started. The read may also span unwanted blocks,
+    /// such as an inherited block that is copied up only later.
     wanted: BlockSet,
     generation: u64,
-    /// A read that spanned unwanted blocks has found corruption, which may be in those.
+    /// Whether to read only wanted blocks. Set after a wider read has found corruption, which may be in the unwanted blocks.
     is_exact: bool,
 }
 
@@ -126,7 +126,7 @@ impl View<'_> {
         self.store.table().snapshots().contains_key(&snapshot)
     }
 
-    /// The verdict on a request for `snapshot`, unless its blocks can be resolved now.
+    /// Returns a refusal or `Wait` for a request for `snapshot`, or `None` if the snapshot's blocks can be resolved now.
     fn check_snapshot(&mut self, snapshot: u64) -> Option<GateDecision> {
         if !self.has(snapshot) {
             return Some(refuse(Refusal::Invalid));
@@ -137,7 +137,8 @@ impl View<'_> {
         }
     }
 
-    /// Resolves consecutive blocks of one chunk, numbered within the segment. `inherited` is that of the live chunk.
+    /// Finds where `snapshot` stores consecutive `blocks` of one chunk, which are numbered within the segment. `inherited`
+    /// lists the blocks that the live chunk still inherits.
     fn places(&self, snapshot: u64, blocks: Range<u32>, inherited: BlockSet) -> Vec<Place> {
         let chunk = blocks.start / BLOCKS;
         let first = blocks.start;
@@ -162,7 +163,8 @@ impl View<'_> {
         places
     }
 
-    /// Blocks in packs are left out, because they are scattered over other chunks.
+    /// Returns the chunk that stores the snapshot's version of `chunk`, and the blocks stored there. Blocks in packs are
+    /// left out, because they are scattered over other chunks.
     pub(super) fn stored_blocks(
         &mut self,
         snapshot: u64,
@@ -195,7 +197,8 @@ impl View<'_> {
         if extent.chunks().len() > 1 {
             return refuse(Refusal::Invalid);
         }
-        // Only a primary with a lease knows that no successor has written the blocks.
+        // Ask the replica even if all blocks are inherited: only a primary with a lease knows that no newer primary has
+        // written them.
         let inherited = self.inherited_part(extent, stored);
         if inherited.len() as usize == extent.blocks().len() {
             barrier(Probe::Inherited(inherited), extent)
@@ -262,8 +265,8 @@ impl View<'_> {
         })
     }
 
-    /// Keeps the blocks of a read that the snapshot still finds there. A read may see a write that started after it,
-    /// but such a write first changes where the snapshot finds its blocks.
+    /// Handles a finished read, and keeps only the blocks that the snapshot still stores at the location that was read. The
+    /// read may have seen a later write, but such a write first moves the snapshot's blocks elsewhere.
     fn gathered(
         &mut self,
         (snapshot, extent): (u64, Extent),
@@ -289,7 +292,7 @@ impl View<'_> {
             reply => return GateDecision::Answer(reply),
         };
         let block = |i: u32| &data.data[(i - read.start) as usize * BLOCK..][..BLOCK];
-        // Zeroes are never packed, so these come from a pack that the replica has lost.
+        // Packs never store all-zero blocks, so reading zeroes means that the replica has lost the pack.
         if is_in_pack(at) && valid.runs().flatten().any(|i| block(i) == [0; BLOCK]) {
             return refuse(Refusal::Corrupt);
         }
@@ -305,7 +308,7 @@ impl View<'_> {
         self.gather(extent, &places, gather)
     }
 
-    /// The verdict on a request for the usage, unless it can be computed now.
+    /// Returns a refusal or `Wait` for a usage request, or `None` if the usage can be computed now.
     fn check_usage(&mut self, extent: Extent) -> Option<GateDecision> {
         if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
             return Some(refuse(Refusal::Invalid));
@@ -350,7 +353,7 @@ impl View<'_> {
             .unwrap_or_else(|| barrier(if leases { Probe::Lease } else { Probe::Barrier }, extent))
     }
 
-    /// The verdict on a map, unless it can be computed now.
+    /// Returns a refusal or `Wait` for a map request, or `None` if the map can be computed now.
     fn check_map(
         &mut self,
         snapshot: u64,
@@ -398,7 +401,7 @@ impl View<'_> {
         let inherited = inherited_blocks(self.store.table(), chunk, map);
         let has_records =
             self.blocks.complete().is_some_and(|i| i.of_chunk(chunk).next().is_some());
-        // One block stands for all those of a uniform chunk.
+        // If all blocks of the chunk have the same source, resolving the first block is enough.
         let count = if has_records || inherited.is_partial() { BLOCKS } else { 1 };
         let is_hole = !cx.stored.holds(chunk);
         let places = |id: u64| {

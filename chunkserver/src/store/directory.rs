@@ -110,7 +110,7 @@ pub struct StoreConfig {
     pub warm_secondaries: bool,
     /// Time within which each shard should scrub all its chunks.
     pub scrub_interval: std::time::Duration,
-    /// If set, a failed device returns to service once it has worked for this long, doubled for each relapse.
+    /// If set, a failed device returns to service once it has worked for this long. The time doubles if the device fails again.
     pub probation: Option<Duration>,
 }
 
@@ -266,8 +266,8 @@ pub struct Store {
 impl Store {
     /// Opens the data directory, creating it or converting it to the current format if necessary.
     ///
-    /// Releases before 0.4.0 cannot open the result. Unless the directory [is current](is_current_format), the caller must
-    /// therefore first check that the cluster has left those releases behind.
+    /// Releases before 0.4.0 cannot open a converted directory. Unless the directory [is current](is_current_format), the
+    /// caller must therefore first check that the cluster no longer needs those releases.
     pub fn open(config: StoreConfig, identity: &Identity) -> Result<Arc<Self>, OpenError> {
         let lock = lock(&config.dir)?;
         let devices = config
@@ -324,8 +324,8 @@ impl Store {
         let repeated = has_lost_chunks.then(|| index::survey(&*chunk_rows.0)).transpose()?;
         let survey = repeated.as_ref().unwrap_or(survey);
         catalog.set_suspect(false)?;
-        // Start-up trusts the index of the current version. If the marker preceded the rebuild, a crash between them
-        // would leave a stale index in force, and live slots would be reused.
+        // Write the marker only after rebuilding the index. Start-up trusts the index if the marker has the current
+        // version, so with the opposite order a crash could leave a stale index in use, and live slots would be reused.
         let marker = Marker {
             version: FORMAT_VERSION,
             shards: config.shards as u32,
@@ -421,7 +421,7 @@ impl Store {
         self.devices.iter().filter(|d| !d.is_in_service()).map(|d| d.id).collect()
     }
 
-    /// Grows whenever a device leaves service or returns.
+    /// A counter that increases whenever a device leaves service or returns to it.
     pub(super) fn service_changes(&self) -> u64 {
         self.devices.iter().map(|device| device.service.changes()).sum()
     }
@@ -592,7 +592,7 @@ fn open_devices(
     let mut gone = BTreeSet::new();
     for (&id, name) in names.iter().filter(|(id, _)| used.contains_key(id)) {
         let place = config.devices.iter().position(|device| device.name == *name);
-        // A dead disk may work again, so its rows stay unless the operator gives it up.
+        // A dead disk may work again, so its rows stay unless the operator lists it in `given_up`.
         let is_gone = |disk: &dyn Disk| {
             !is_there(disk).unwrap_or(true) || config.given_up.contains(name) && is_dead(disk)
         };
@@ -619,7 +619,7 @@ fn open_devices(
             return Err(OpenError::DeviceMissing { device: name.clone() });
         }
     }
-    // A given-up device starts again under a new id, so that its old slot file is refused if that reappears.
+    // A device in `given_up` gets a new id, so that its old slot file is refused if the file reappears.
     let is_replaced = |&(id, name): &(&u16, &String)| {
         gone.contains(id) && !used.contains_key(id) && config.given_up.contains(name)
     };
@@ -646,7 +646,7 @@ fn open_devices(
             has_siblings: config.devices.iter().filter(|other| other.tier == device.tier).count()
                 > 1,
         };
-        // A server needs one working device.
+        // The server starts despite a dead device only if that device holds no chunks and another device works.
         let is_dispensable =
             || spec.used.is_empty() && disks.iter().any(|other| !is_dead(&**other));
         devices.push(match Device::open(&**disk, &spec) {

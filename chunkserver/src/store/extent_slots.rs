@@ -21,13 +21,13 @@ use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
 use super::catalog::rows::Place;
 
-/// Blocks of the smallest direct write. Below this, a second sync costs more than a second write.
+/// Minimum size of a direct write, in blocks. For smaller writes, syncing the slot costs more than writing the data twice.
 pub(crate) const EXTENT_BLOCKS_MIN: usize = 16;
-/// Free blocks at which a slot takes writes again. A lower value would spread the pins over more slots.
+/// A shared slot is reused once it has this many free blocks. A lower value would spread the pins over more slots.
 const REUSED_BLOCKS_MIN: usize = CHUNK_BLOCKS / 4;
 /// Slots that one write searches for a gap.
 const SEARCHED_MAX: usize = 8;
-/// Unfinished dedicated slots without pins that wait for their stream to continue.
+/// Maximum number of partly filled dedicated slots without pins that may wait for their sequential writer to continue.
 const WAITING_MAX: usize = 64;
 
 /// A chunk of a replica.
@@ -36,7 +36,7 @@ pub(crate) type ChunkId = (ReplicaId, u32);
 /// Consecutive blocks of an extent slot that a journal record refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockPin {
-    /// Never reused, unlike the place.
+    /// Identifies the pin. Unlike `place` and `block`, an id is never reused.
     id: u64,
     pub(crate) place: Place,
     /// The first block, numbered within the slot.
@@ -92,7 +92,7 @@ impl Blocks {
 enum Role {
     Shared,
     Dedicated(ChunkId),
-    /// Takes no more writes. `live` may overstate its blocks until the last one leaves.
+    /// Accepts no more writes. `live` may include blocks that are no longer in use, until the whole slot is vacated.
     Closed,
 }
 
@@ -331,13 +331,13 @@ impl ExtentSlots {
         Some(place)
     }
 
-    /// Frees blocks to which no durable row refers any longer. Other slots in `blocks` are ignored.
+    /// Frees blocks to which no durable row refers any longer. Blocks that are not in an extent slot are ignored.
     pub(crate) fn vacate(&self, blocks: &[(Place, u8)]) {
         let mut state = self.state();
         for of_slot in blocks.chunk_by(|a, b| a.0 == b.0) {
             let vacated = Blocks::of(of_slot.iter().map(|&(_, block)| block.into()));
             state.change(of_slot[0].0, |slot| {
-                // Only `vacate_all` removes the last blocks, so that the slot outlives the destager's record of it.
+                // Leave the last live blocks to `vacate_all`, so that the slot is not freed while the destager still tracks it.
                 let live = slot.live.without(vacated);
                 if slot.role != Role::Closed && live.len() > 0 {
                     slot.live = live;

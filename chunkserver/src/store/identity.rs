@@ -142,12 +142,12 @@ pub(crate) fn replace_file(
         .map_err(|source| IdentityError::Io { path, source })
 }
 
-/// Locks device directories. A copied data directory may name its original's devices, and recovery would
-/// write to them before meta can refuse the copy.
+/// Locks device directories. A copy of a data directory may still name the devices of the original, and recovery would
+/// write to those devices before the meta leader can reject the copy.
 pub(crate) fn lock_devices<'a>(
     paths: impl Iterator<Item = &'a Path>,
 ) -> Result<Vec<File>, IdentityError> {
-    // Opening the store reports a path that cannot be used.
+    // Skip unusable paths here. Opening the store reports them later.
     let create =
         |path: &Path| std::fs::create_dir_all(path).and_then(|()| path.canonicalize()).ok();
     let mut locks = Vec::new();

@@ -12,7 +12,7 @@
 //! | `placement` | chooses devices for new slots and sizes their reserves |
 //! | `homes` | each replica's device in each tier |
 //! | `pool` | each shard's claim on the devices |
-//! | `host_space`, `ballast` | the free space of the host's file systems, and an emergency supply |
+//! | `host_space`, `ballast` | the free space of the host's file systems, and a reserve file that shrinks when they are full |
 //! | `read` | verified slot reads and the read cache |
 //! | `pieces` | clean copies of small parts of slow chunks, on flash |
 //! | [`catalog`] | chunk locations, block checksums and replica state |

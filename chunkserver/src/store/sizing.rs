@@ -11,10 +11,10 @@ use super::{
 pub const SHARD_MEMORY_BYTES: u64 = WRITE_PATH_BYTES + 4 * CACHE_BYTES;
 /// Least memory per shard. Below this, buffers of fixed size would take most of it.
 pub const SHARD_MEMORY_BYTES_MIN: u64 = SHARD_MEMORY_BYTES / 2;
-/// Total cache size that provides one cached chunk row. A row takes 2.5 KiB, and rows get five eighths.
+/// Total cache size needed per cached chunk row. A row takes 2.5 KiB, and rows get five eighths of the total.
 pub const CACHE_BYTES_PER_ROW: u64 = 4 << 10;
 
-/// Two overlay generations, and the size of a third for buffers, queues and memtables.
+/// Memory for two overlay generations, plus the size of one more generation for buffers, queues and memtables.
 const WRITE_PATH_BYTES: u64 = 3 * OVERLAY_BYTES;
 const ROWS_MIN: u64 = 4;
 /// RocksDB's block cache also holds the index and filter partitions.
@@ -33,7 +33,7 @@ const BACKGROUND_JOBS_MAX: u64 = 8;
 const PIECE_SLOT_BYTES: u64 = 5 << 10;
 const PIECE_SLOTS_MIN: u64 = 256;
 
-/// The slots that a shard may fill with pieces. Their index takes half of the memory of its block cache.
+/// Maximum slots that a shard may fill with pieces. The index of the pieces may use half of the block cache's memory.
 pub(crate) fn piece_slots_for(cache_bytes: u64) -> u64 {
     (cache_bytes / 2 / PIECE_SLOT_BYTES).max(PIECE_SLOTS_MIN)
 }
@@ -102,9 +102,9 @@ impl StoreConfig {
 
 /// The number of shards with which the data directory was created, or `None` for a new directory. Changes nothing.
 pub fn existing_shards(dir: &Path) -> Option<usize> {
-    // The marker comes first, because a crash during the first start may have left only some journals.
+    // Prefer the marker to counting journals, because a crash during the first start may have left only some journals.
     read_marker(dir).map(|marker| marker.shards as usize).or_else(|| {
-        // The catalog is unreadable until the server has repaired it.
+        // A damaged catalog is unreadable until the server has repaired it, so count the journals instead.
         let has_journal = |&shard: &usize| dir.join("journal").join(file_name(shard, 0)).exists();
         Some((0..usize::MAX).take_while(has_journal).count()).filter(|&shards| shards > 0)
     })

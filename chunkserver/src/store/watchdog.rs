@@ -17,7 +17,7 @@ use super::{
     device::ServiceState,
 };
 
-/// The time within which some read, or some write or sync, must complete.
+/// A disk counts as hung if it has pending reads, or pending writes or syncs, and completes none of them within this time.
 const READ_DEADLINE: Duration = Duration::from_millis(1_500);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// A rotating disk may have to spin up.
@@ -32,7 +32,7 @@ const DEVICE_STALL: Duration = Duration::from_millis(400);
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a device stays sick after a repaired block could not be read back.
 const UNREPAIRABLE_FOR: Duration = Duration::from_secs(10);
-/// The probation of a failed device doubles with each relapse within [`RELAPSE`], up to this time.
+/// The probation of a device doubles each time that it fails again within [`RELAPSE`], up to this limit.
 const PROBATION_MAX: Duration = Duration::from_hours(1);
 const RELAPSE: Duration = Duration::from_hours(24);
 
@@ -50,8 +50,8 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// Whether a device has stalled that will be paused if it stays so. The operations that wait for it
-    /// are no evidence of a slow server.
+    /// Whether a device has stalled, and will be paused if the stall continues. Operations that wait for such a device do
+    /// not indicate a slow server.
     pub(crate) fn has_stalled_device(&self) -> bool {
         self.has_stalled_device.load(Relaxed)
     }
@@ -60,7 +60,7 @@ impl Watched {
         self.paused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the time after which a paused device has failed. It is zero until the meta leader has named one.
+    /// Sets how long a device may stay paused before it counts as failed. The limit is zero until the meta leader sends one.
     pub(crate) fn set_pause_limit(&self, limit: Duration) {
         self.pause_limit_ms.store(limit.as_millis() as u64, Relaxed);
     }
@@ -88,7 +88,8 @@ struct DeviceWatch {
     next_test_in: Duration,
     test: Option<JoinHandle<()>>,
     paused_for: Duration,
-    /// The time in service since the last failure, and the probation that ended it.
+    /// The time in service since the last failure. `last_probation` is the probation that the device had to pass after that
+    /// failure.
     sound_for: Duration,
     last_probation: Duration,
 }
@@ -166,8 +167,9 @@ impl Watchdog {
             .any(|(device, _)| sound.iter().any(|(other, _)| other.tier() == device.tier()))
     }
 
-    /// Pauses each sick device whose tier has a sound one. That stops only the device's replicas, whereas a sick
-    /// disk makes all of the server's replicas leave their sets. `found` has the finding for each device.
+    /// Pauses each sick device whose tier has a healthy device. A pause affects only that device's replicas, whereas
+    /// reporting a sick disk removes all of the server's replicas from their replica sets. `found` has the finding for each
+    /// device.
     fn isolate(&self, found: &mut [(&str, Option<String>)]) {
         let devices = self.store.devices();
         for (index, (device, watch)) in devices.iter().zip(&self.devices).enumerate() {
@@ -202,7 +204,7 @@ impl DeviceWatch {
     fn judge(&mut self, device: &Device, elapsed: Duration) -> Option<String> {
         self.sound_for += elapsed;
         let condition = &device.condition;
-        // Reads queue behind writes.
+        // Reads queue behind writes, so they get the same extra time as writes.
         let allowance = condition.writes.allowance();
         let deadline = if device.tier() == Tier::Hdd { HDD_READ_DEADLINE } else { READ_DEADLINE };
         let read = self.reads.overdue(&condition.reads, elapsed, deadline + allowance);
@@ -258,7 +260,7 @@ impl DeviceWatch {
                 (2 * self.last_probation).min(PROBATION_MAX).max(first)
             }
         };
-        // The result of a running test would count for the next outage.
+        // Wait for a running test to finish, because its result would otherwise be counted towards the next outage.
         if self.is_testing() || TEST_INTERVAL * device.service.passed_tests() <= probation {
             return;
         }
@@ -296,7 +298,7 @@ impl DeviceWatch {
 }
 
 impl Drop for DeviceWatch {
-    /// The thread keeps the store, and so its lock, alive.
+    /// Waits for the test thread, which would otherwise keep the store open and its directory locked.
     fn drop(&mut self) {
         drop(self.test.take().map(JoinHandle::join));
     }

@@ -8,7 +8,7 @@
 //! | `streams` | detection of sequential readers |
 //! | `history` | the order of a segment's cold reads, and what followed each |
 //! | `prediction` | the scoring of guesses, and their benefit |
-//! | `ledger` | whether the followed guesses save enough waiting to continue |
+//! | `ledger` | whether promotions on guesses save readers enough time to be continued |
 //! | `waits` | the waiting that moves cause on the slowest tier |
 //! | `payback` | whether promoting on a miss pays off for a volume |
 //! | `shadow` | whether recency or frequency should rank the chunks |

@@ -9,9 +9,9 @@ use super::{
 
 /// First byte of a segment's encoded records.
 const FORMAT: u8 = 1;
-/// First byte of the form in which the state of prediction precedes the records of [`FORMAT`].
+/// First byte of an encoding that has the predictor's state, followed by the [`FORMAT`] encoding.
 pub(super) const FORMAT_WITH_HISTORY: u8 = 2;
-/// First byte of the form in which the state of prediction for pieces precedes either other form.
+/// First byte of an encoding that has the state of the predictor for pieces, followed by either of the other encodings.
 pub(super) const FORMAT_WITH_PIECES: u8 = 3;
 /// Chunk, age, accesses, visits and shares, little-endian.
 const RECORD_BYTES: usize = 11;
@@ -49,7 +49,7 @@ pub struct Location {
 
 /// The policy's view of the store.
 pub trait Placement {
-    /// Appends the segment's destaged chunks in order. Returns false if only the policy has changed them.
+    /// Appends the segment's destaged chunks in order. Returns false if only the policy's own moves have changed their locations.
     fn list(&self, segment: SegmentKey, into: &mut Vec<Location>) -> bool;
     /// Whether a chunk holds data, destaged or not.
     fn holds(&self, chunk: ChunkId) -> bool;
@@ -67,7 +67,7 @@ pub trait Placement {
     }
 }
 
-/// Whether a replica competes for the fastest tier with its segment's reads.
+/// Whether a segment's reads count when this replica's chunks compete for the fastest tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Role {
     /// A primary, or a secondary that is kept as warm as one.
@@ -93,7 +93,7 @@ impl Segment {
     }
 
     pub(super) fn insert(&mut self, at: usize, heat: Heat) {
-        // Doubling would exceed the memory bound.
+        // Grow by an eighth, because the default doubling of a `Vec` would exceed the memory bound.
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact((self.0.len() / 8).max(1));
         }

@@ -13,12 +13,12 @@ use tidewater_meta::predict::replay::{
 
 /// Bytes examined to recognise the format.
 const PREFIX_BYTES: u64 = 64 << 10;
-/// The format must show in this many non-blank lines at the start.
+/// Maximum non-blank lines at the start of a trace that are examined to recognise its format.
 const TITLE_LINES_MAX: usize = 50;
 /// Limits that keep a replay below 2 GiB of memory. A request counts once for each 1 MiB chunk that it touches.
 const MIB_MAX: u64 = 512;
 const ACCESSES_MAX: u64 = 10_000_000;
-/// Aligned ranges of 1 GiB in which a request starts.
+/// Maximum number of distinct 1 GiB segments in which requests start.
 const SEGMENTS_MAX: usize = 1 << 20;
 const VOLUMES_MAX: usize = 65_536;
 const REQUEST_BYTES_MAX: u64 = 1 << 30;
@@ -120,7 +120,7 @@ pub fn sniff(mut input: impl Read) -> io::Result<(bool, impl Read)> {
     input.by_ref().take(PREFIX_BYTES).read_to_end(&mut prefix)?;
     // The prefix may end in the middle of a gzip stream. The full read reports real errors.
     drop(text::decompressed(&prefix[..])?.take(PREFIX_BYTES).read_to_end(&mut plain));
-    // It may also end within a character, and the rest would then not be read as UTF-8.
+    // The prefix may also end within a character. Drop that character, or the text would not be decoded as UTF-8.
     if let Some(error) = str::from_utf8(&plain).err().filter(|error| error.error_len().is_none()) {
         plain.truncate(error.valid_up_to());
     }
@@ -143,7 +143,7 @@ fn parse(text: &str) -> Result<Vec<Request>, TraceError> {
     let unknown = || at(1)("this is not a known block trace format".to_owned());
     let (format, first_line, start) = find_format(text).ok_or_else(unknown)?;
     let mut parser = Parser::default();
-    // Growing the list beside the text would exceed the memory bound.
+    // Allocate the list once, because growing it while the text is in memory would exceed the memory bound.
     let most = (text.matches('\n').count() + 1).min(ACCESSES_MAX as usize);
     parser.requests.try_reserve_exact(most).map_err(io::Error::from)?;
     match format {
@@ -159,7 +159,7 @@ fn parse(text: &str) -> Result<Vec<Request>, TraceError> {
         Format::Iolog { has_times } => {
             for found in text::lines(text) {
                 let (line, _, content) = found?;
-                // Jobs that share a log each write the header.
+                // If several fio jobs share a log, each of them writes the header line.
                 if line > first_line && !content.starts_with("fio version ") {
                     parser.iolog(content, has_times).map_err(at(line))?;
                 }
@@ -180,7 +180,7 @@ struct Parser {
 }
 
 fn number(what: &str, text: &str) -> Result<u64, String> {
-    // A data frame that has become floating-point is written as `4096.0`.
+    // Data-frame libraries may write an integer column as floating-point numbers, such as `4096.0`.
     let digits = text.strip_suffix(".0").unwrap_or(text);
     digits
         .parse()
@@ -204,7 +204,7 @@ impl Parser {
             Layout::Msr => {
                 let [time, host, disk, op, offset, length] =
                     [0, 1, 2, 3, 4, 5].map(|c| row.cell(c));
-                // Windows file time counts 100 ns.
+                // MSR timestamps are Windows file times, in units of 100 ns.
                 let time_us = number("time", time)? / 10;
                 self.push(time_us, &format!("{host},{disk}"), [op, offset, length])
             }

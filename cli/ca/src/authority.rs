@@ -70,7 +70,7 @@ struct Revoked {
     number: u64,
     /// Time of revocation by serial number.
     serials: BTreeMap<Vec<u8>, i64>,
-    /// The lines of renewals that were revoked when the list was read.
+    /// The renewal lines that were revoked when the list was read. A line is a certificate together with all its renewals.
     lines: BTreeSet<Line>,
     /// The lists of other CAs in the same file.
     others: Revocations,
@@ -166,7 +166,7 @@ fn check_lifetime(lifetime: Duration) -> Result<(), Failure> {
 fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateParams, Failure> {
     check_lifetime(lifetime)?;
     let mut serial: [u8; 16] = rand::random();
-    // A positive number without leading zeros has the same bytes in DER.
+    // Make the number positive and free of leading zeros, so that DER encodes exactly these bytes.
     serial[0] = serial[0] & 0x3f | 0x40;
     let mut parameters = CertificateParams::default();
     parameters.serial_number = Some(SerialNumber::from_slice(&serial));
@@ -253,7 +253,7 @@ impl Authority {
         // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
         let name = format!("{CA_NAME} {}", hex::encode(rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, i64::MAX)?;
-        // The one intermediate CA is the cluster's issuer.
+        // Allow one intermediate CA, which the cluster uses to issue certificates.
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         fs::create_dir_all(directory).map_err(|error| unusable(directory, error))?;
@@ -311,8 +311,8 @@ impl Authority {
         unusable(&self.directory.join(CA_FILE), reason).hint("no certificate was issued")
     }
 
-    /// Returns `wanted` or the default. Refuses a lifetime that ends more than a day after the CA's. Signing shortens any
-    /// lifetime to the CA's.
+    /// Returns `wanted` or the default lifetime. Refuses a lifetime that ends more than a day after the CA expires. In any
+    /// case, signing caps a certificate's expiry at the CA's expiry.
     pub fn lifetime(&self, wanted: Option<Duration>) -> Result<Duration, Failure> {
         let Some(lifetime) = wanted else { return Ok(LIFETIME_DEFAULT) };
         chain::check(&self.chain, &self.trusted, now())
@@ -361,7 +361,8 @@ impl Authority {
         Ok(self.sign(identity, terms, hosts, *lifetime, key, Some(line))?.1)
     }
 
-    /// Renews a certificate in place, even an expired one. It stays in its line, so every revocation still applies.
+    /// Renews a certificate in place, even an expired one. The new certificate joins the old one's renewal [`Line`], so
+    /// revoking that line revokes both.
     pub fn renew(&self, file: &CertificateFile) -> Result<Certificate, Failure> {
         let leaf = &file.chain[0];
         if !self.chain[0].answers_for(&file.chain) || self.lists()?.revokes(&file.chain) {
@@ -429,7 +430,8 @@ impl Authority {
         Identity::of_certificate(&presented[0].der)
             .map_err(|why| Failure::new(Code::Usage, why))?;
         let lists = self.lists()?;
-        // The holder trusts all of `ca-cert.pem`. A peer that trusts only the root applies more constraints.
+        // Verify twice: as the holder, who trusts all of `ca-cert.pem`, and as a peer that trusts only the root, which is
+        // stricter.
         for roots in [&self.trusted[..], &self.chain[self.chain.len() - 1..]] {
             chain::verify(&presented, roots, &lists).map_err(|reason| self.cannot_issue(reason))?;
         }

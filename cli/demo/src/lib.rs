@@ -53,7 +53,7 @@ const LOAD_BYTES: u64 = 1 << 30;
 const SERVE_BYTES: u64 = 8 << 30;
 /// Segment size of a demo: a 1 GiB volume then has 16, spread over all servers.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Readmits a briefly slow server quickly. The default hold could outlast the recovery timeout.
+/// How long a slow server must perform normally to receive replicas again. The default could outlast the recovery timeout.
 const SLOW_HOLD: Duration = Duration::from_secs(3);
 /// Default and upper bound of `--seconds`.
 const SECONDS_DEFAULT: Duration = Duration::from_secs(30);

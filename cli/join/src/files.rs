@@ -24,7 +24,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Asks `id`, which also knows the users of a directory service.
+    /// Looks the user up with the `id` command, which also finds the users of a directory service.
     pub(super) fn find(name: &str) -> Option<Self> {
         let number = |flag: &str| -> Option<u32> {
             let output = Command::new("id").args([flag, "--", name]).output().ok()?;
@@ -60,7 +60,7 @@ pub(super) fn create_public(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a directory, or takes over an empty one, for `owner` alone. One with contents keeps its mode.
+/// Creates a directory, or takes over an empty one, that only `owner` can access. A non-empty directory keeps its mode.
 pub(super) fn create_private(path: &Path, owner: Option<&Account>) -> Result<(), Failure> {
     create_public(path)?;
     let restricted = fs::read_dir(path).and_then(|mut entries| {

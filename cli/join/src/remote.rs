@@ -45,7 +45,8 @@ impl Remote<'_> {
 
     /// Adds this machine's meta node. The leader promotes a learner when it needs another voter.
     ///
-    /// The leader refuses a node that misses one short probe, as a busy machine may, so a refusal must last for `limit`.
+    /// The leader refuses a node that misses one short probe, which can happen on a busy machine. Refusals are therefore
+    /// retried for `limit`.
     pub(super) async fn add_meta_node(
         &self,
         meta_address: String,
@@ -67,13 +68,13 @@ impl Remote<'_> {
         }
     }
 
-    /// Claims a host token in the token's name, and has new keys certified for `hosts` and this machine's address.
+    /// Claims a host token under the host name in the token, and obtains certificates for `hosts` and this machine's address.
     pub(super) async fn enrol(
         &self,
         hosts: &[String],
         limit: Duration,
     ) -> Result<(rpc::JoinReply, IpAddr, HostFiles), Failure> {
-        // An admin's certificate would let a witness issue certificates.
+        // A witness gets only a server certificate, because an admin certificate would let it issue certificates.
         self.certify(hosts, self.token.is_witness, limit).await
     }
 

@@ -214,7 +214,7 @@ impl Cluster {
             nodes: nodes.collect(),
             segment_bytes: self.spec.segment_bytes,
         };
-        // The nodes give each other a second to answer, which an overloaded machine can exceed.
+        // The nodes wait only a second for each other's answers. An overloaded machine can take longer, so retry.
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
             let sent =
                 cluster.control.call_service(request.clone(), |channel, request| async move {
@@ -222,7 +222,7 @@ impl Cluster {
                 });
             match cluster.runtime.block_on(sent) {
                 Err(error) if error.reason == Reason::UnusableMetaNode => Err(error.message),
-                // An attempt whose answer came too late has created the cluster.
+                // An earlier attempt created the cluster, but its reply arrived too late.
                 Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
                 result => Ok(result.map(drop)),
             }
@@ -238,7 +238,8 @@ impl Cluster {
         for i in 0..self.spec.chunkservers {
             let daemon = Daemon::Chunkserver(i);
             self.spawn(daemon)?;
-            // A server gets its id before it fills its journal, so the slow part of the starts still overlaps.
+            // Wait only until the server has its id. It fills its journal after that, so the servers still do that slow
+            // step in parallel.
             if naming == Naming::Id {
                 self.await_condition(&format!("{daemon} to get an id"), START_LIMIT, |cluster| {
                     cluster.server_run(daemon).map_err(|e| e.to_string())

@@ -18,7 +18,7 @@ use super::{
 #[derive(Debug)]
 pub struct Companion {
     child: Child,
-    /// Keeps the spawning thread alive, because the death signal is tied to it.
+    /// Keeps the spawning thread alive, because the kernel sends the child its parent-death signal when that thread exits.
     _parent: mpsc::Sender<()>,
 }
 
@@ -46,7 +46,7 @@ impl Companion {
         let (started, child) = mpsc::channel();
         let (parent, dropped) = mpsc::channel();
         thread::spawn(move || {
-            // Without the privilege to do this, the process cannot create namespaces either.
+            // Ignore a failure: without the privilege to isolate mounts, the child cannot create mount namespaces either.
             drop(isolate_mounts(&directory));
             drop(started.send(command.spawn()));
             let _ = dropped.recv();
@@ -82,8 +82,9 @@ impl Companion {
     }
 }
 
-/// Moves the calling thread to a private mount namespace without the mounts that other clusters have made beside
-/// `directory`. A namespace keeps its copy of a mount alive, which would keep their tests from unmounting.
+/// Moves the calling thread to a private mount namespace, and there unmounts what other clusters have mounted next to
+/// `directory`. Otherwise the namespace would keep those mounts alive, and the other clusters' tests could not unmount
+/// them.
 ///
 /// # Errors
 ///
@@ -97,7 +98,7 @@ pub fn isolate_mounts(directory: &Path) -> io::Result<()> {
         let source = mount.mount_source.as_deref().unwrap_or_default();
         let is_temporary = source.starts_with("/dev/loop") || mount.fs_type.starts_with("fuse");
         if is_temporary && point.starts_with(parent) && !directory.starts_with(point) {
-            // The mount may have gone with one above it.
+            // Ignore a failure, because unmounting a parent may already have removed this mount.
             let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
         }
     }

@@ -172,7 +172,7 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
         matched: 0,
     });
     let request = rpc::InitClusterRequest { nodes: nodes.collect(), segment_bytes };
-    // A node that is still starting must not be passed over for the cluster that once had its address.
+    // If the node is still starting, do not fall back to the remembered members of a cluster that once had its address.
     let node = Cluster::builder().endpoints(context.cluster.endpoints()).single_node();
     let reply = node.timeout(context.timeout).build()?.init_cluster(request).await?;
     context.output.one(&InitView { cluster: reply.cluster, segment_bytes })
@@ -196,7 +196,7 @@ pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failur
     if status.leader_address.is_empty() || status.leader == Some(status.node) {
         return Ok(status);
     }
-    // A removed node may name an address that has passed to another cluster.
+    // A removed node may report a leader address that now belongs to another cluster.
     let leader = status_of(&status.leader_address).await.ok();
     let is_same =
         |leader: &rpc::StatusReply| status.cluster.is_empty() || leader.cluster == status.cluster;

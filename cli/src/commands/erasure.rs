@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STALL_LIMIT: Duration = Duration::from_mins(5);
 /// How long to wait for the primaries to report to a new meta leader.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);
-/// A shorter time would code chunks between the writes of one burst.
+/// Minimum `--cold-after`. With a shorter time, chunks would be erasure-coded between the writes of one burst.
 const COLD_AFTER_MIN: Duration = Duration::from_secs(1);
 
 /// The scheme that meta gives a volume of up to three replicas.
@@ -75,7 +75,7 @@ pub(crate) struct ThawArgs {
     wait: bool,
 }
 
-/// The status of one volume, or with an empty name of all that use erasure coding.
+/// The status of the named volume, or of all volumes that use erasure coding if `name` is empty.
 async fn statuses(context: &Context, name: &str) -> Result<Vec<rpc::CodingStatus>, MetaError> {
     let request = rpc::ListCodingStatusRequest { volume: name.to_owned() };
     Ok(context.cluster.list_coding_status(request).await?.volumes)
@@ -151,7 +151,7 @@ impl Redundancy {
         Ok(Self { replicas, policy: policy_of(&status(context, name).await?) })
     }
 
-    /// The number of replicas missing to survive as many losses as the scheme.
+    /// How many more replicas the volume needs to survive as many losses as its erasure scheme does.
     fn shortfall(self) -> u32 {
         self.policy.map_or(0, |p| (u32::from(p.scheme.parity) + 1).saturating_sub(self.replicas))
     }
@@ -215,17 +215,18 @@ pub(super) async fn set_redundancy(
     let policy = args.merged(current.policy)?;
     let wanted = Redundancy { replicas: replicas.unwrap_or(current.replicas), policy };
     current.check_change(wanted, name)?;
-    // Sending no policy would thaw the volume.
+    // Storing an empty policy would thaw the volume, so do that only for an explicit `--erasure off`.
     let sets_policy = args.erasure.is_some() || args.cold_after.is_some() && policy.is_some();
     let mut steps = [sets_policy.then_some(Setting::Policy), replicas.map(|_| Setting::Replicas)];
-    // Meta requires a parity fragment per extra replica at every step.
+    // Meta requires at least `replicas - 1` parity fragments after each step, so lower the replica count first.
     if policy.is_some() && wanted.replicas < current.replicas {
         steps.reverse();
     }
     let mut stored: Option<Setting> = None;
     for step in steps.into_iter().flatten() {
         if let Err(error) = step.store(context, name, wanted).await {
-            // A thaw cannot be undone, and after a transient error the change may have happened.
+            // Undo the first step, unless it started a thaw, which is irreversible, or the error is transient, in which
+            // case the second step may have succeeded.
             if let Some(first) = stored.filter(|_| policy.is_some() && !error.is_transient())
                 && let Err(undo) = first.store(context, name, current).await
             {
@@ -251,7 +252,7 @@ pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Fa
     }
     let request = rpc::EncodeVolumeRequest { volume: args.name.clone() };
     let encoded = context.cluster.encode_volume(request).await;
-    // A refusal leaves the policy as it was, unless removing the new one would thaw data.
+    // If encoding is refused, restore the previous policy, unless that would thaw data that is already coded.
     if encoded.as_ref().is_err_and(|error| !error.is_transient())
         && args.erasure.is_some()
         && (current.policy.is_some() || before.bases == 0)

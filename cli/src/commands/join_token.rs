@@ -170,7 +170,7 @@ async fn create_sealed(
     if (runs_meta || runs_chunkserver) && !is_server {
         return Err(usage("--run meta, --run chunkserver and --run witness need --role server"));
     }
-    // Issues no certificate unless the cluster supports tokens and the caller may create them.
+    // This call fails if the cluster does not support tokens or the caller may not create them, before any certificate is issued.
     context.cluster.list_join_tokens(rpc::Empty {}).await?;
     let status = cluster::status(context).await?;
     let issued = subject.issue(&context.cluster).await?;

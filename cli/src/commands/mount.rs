@@ -180,11 +180,11 @@ impl ServeFlags {
     }
 }
 
-/// The program and instance of a mount without a holder. Labels must not change them, because a mount takes its volume
-/// back after a crash only under the same names.
+/// The default program and instance names of a mount. Topology flags such as `--host` must not change these names, because
+/// after a crash a mount can take its volume back only under the same names.
 fn default_holder(directory: Option<&Path>) -> Holder {
     let canonical = |given: &Path| {
-        // The server reports a directory that cannot be created.
+        // Ignore errors here. The mount's server reports a directory that cannot be created.
         let path = fs::create_dir_all(given).and_then(|()| given.canonicalize());
         path.unwrap_or_else(|_| given.to_owned()).display().to_string()
     };
@@ -303,8 +303,8 @@ async fn serve_mount(
 
 /// Starts a server, prints the result with `show`, and leaves the server running in the background.
 ///
-/// In the foreground, this process only waits. A service manager would end the mount if its main process were the server,
-/// which is replaced after a crash or an upgrade.
+/// With `--foreground`, this process only waits, and another process is the server. The server is replaced after a crash or
+/// an upgrade, and a service manager would end the mount if its main process exited.
 pub(super) async fn serve(
     context: &Context,
     flags: &ServerFlags,

@@ -4,8 +4,9 @@
 //! stale, so it is trusted only from version 6. Otherwise [`survey`] *audits* the catalog: it reads every row and
 //! compares the index with the chunk rows.
 //!
-//! Every write [splits](patch) a chunk's row, and the index row becomes the head. A head cannot be
-//! derived again, so [`rebuild`] marks a chunk that has lost either half as missing from its replica.
+//! Every write [splits](patch) a chunk's row into a large *body* and a small *head*, which is stored as the index row. A
+//! head cannot be derived from its body, so [`rebuild`] marks a chunk that has lost either half as missing from its
+//! replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -118,8 +119,8 @@ fn try_scan(
 pub struct Indexed(pub Arc<dyn Catalog>);
 
 impl Indexed {
-    /// Reads the row of a live chunk. Given the chunk's last change as `changed`, the result may be the row as of that
-    /// change, which usually saves reading the head.
+    /// Reads the row of a live chunk. If `changed` is the sequence of the chunk's last change, the result may be the row as
+    /// of that change, even if a newer row exists. That usually saves reading the head.
     pub(crate) fn read(
         &self,
         replica: ReplicaId,
@@ -155,7 +156,7 @@ impl Indexed {
                 }
                 _ => {}
             }
-            // A write between the two look-ups also causes a mismatch, but not the same one twice.
+            // A concurrent write can also make head and body mismatch, so report damage only after reading the same pair twice.
             let halves = Some((stored, head));
             if halves == previous {
                 return Ok(Stored::Unsplit(Some(Vec::new())));
@@ -203,7 +204,7 @@ impl Catalog for Indexed {
 
     fn write(&self, batch: Batch) -> Result<(), CatalogError> {
         let mut out = Batch::with_capacity(2 * batch.len());
-        // The stored bodies of these chunks do not survive the batch, so no head may refer to them.
+        // The chunks whose stored body this batch has replaced or deleted. A later head in the batch must not refer to that body.
         let mut replaced = BTreeSet::new();
         for (key, mut row) in batch {
             if key.starts_with(CHUNK_PREFIX) {

@@ -33,17 +33,19 @@ const LOG_BYTES: usize = 1 << 20;
 /// Bloom filter bits per key, for a false-positive rate of 1%.
 const BLOOM_BITS: f64 = 10.0;
 
-/// Size of each of the two memtables. It does not grow with the server, because one step of the ballast must take a flush.
+/// Size of each of the two memtables. It is fixed, because on a full disk a flush must fit in the space that one release of
+/// the ballast file frees.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// Size of a memtable's Bloom filter, relative to the memtable. It gives the shortest heads about 10 bits each.
+/// Size of a memtable's Bloom filter, relative to the memtable. It provides about 10 bits per key even for the shortest rows.
 const MEMTABLE_FILTER_SHARE: f64 = 0.02;
 /// Read-ahead of the scans that cover all rows of a kind.
 const READAHEAD_BYTES: usize = 1 << 20;
 
-/// Only every Nth look-up of a chunk row fills the block cache. The shards cache these rows themselves, and each would
-/// displace dozens of heads. Some look-ups must fill it, because that also caches their indexes and filters.
+/// Only every Nth look-up of a chunk row fills the block cache. The shards cache these rows themselves, and each row would
+/// evict dozens of small index rows. Some look-ups must fill the cache, so that it gets the tables' indexes and filters.
 const FILL_INTERVAL: usize = 8;
-/// After a start, one look-up per this many bytes of cache fills it regardless, to load the indexes and filters quickly.
+/// After start-up, the first `cache_bytes / N` look-ups of chunk rows all fill the block cache, to load the indexes and
+/// filters quickly.
 const CACHE_BYTES_PER_EARLY_FILL: usize = 16 << 10;
 
 /// The settings that grow with a server.

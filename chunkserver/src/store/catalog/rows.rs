@@ -159,8 +159,8 @@ pub struct Spot {
 pub struct ChunkRow {
     /// The chunk's own slot, or `None` if every block is a hole.
     pub place: Option<Place>,
-    /// Written blocks that lie in mixed slots of the same device rather than at their place in the chunk's own slot;
-    /// ascending.
+    /// The written blocks that are stored in mixed slots of the same device instead of the chunk's own slot, sorted by
+    /// block number.
     pub away: Vec<(u8, Spot)>,
     /// Rows that refer to the slot.
     pub references: u32,
@@ -224,7 +224,7 @@ pub(crate) struct ScrubRow {
     pub(crate) last: (ReplicaId, u32),
     pub(crate) is_full_pass: bool,
     pub(crate) age_ms: u64,
-    /// The reading of the boot clock that belongs to `age_ms`.
+    /// The value of the boot clock at the time when `age_ms` was measured.
     pub(crate) saved_at_us: u64,
 }
 

@@ -101,11 +101,11 @@ pub(super) struct Pending<'a> {
     /// Mixed-slot references that uncommitted rows add (`entered`) and remove (`left`).
     entered: Vec<(Place, u8, ReplicaId, u32)>,
     left: Vec<(Place, u8, ReplicaId, u32)>,
-    /// Extent slots that uncommitted rows use as their own.
+    /// Extent slots that become a chunk's own slot when the batch commits.
     promoted: Vec<Place>,
     /// Slots taken for rows not yet committed.
     taken: Vec<Place>,
-    /// By source: the copies that take over its old row.
+    /// The copy targets that will take over the old row of their source chunk, keyed by the source.
     renames: BTreeMap<ChunkId, copies::Rename>,
     /// Chunks since the last commit.
     chunks: u64,
@@ -147,7 +147,8 @@ impl<'a> Pending<'a> {
     ) -> Result<Vec<Changed>, Fault> {
         let mut pending = Self::new(store, mixed);
         let outcome = work(&mut pending).and_then(|()| {
-            // The last batch has the checkpoints, which release the `Copy` entries.
+            // The last batch stores the checkpoints, after which the journal drops the `Copy` entries. No rename may be
+            // left over.
             assert!(pending.renames.is_empty(), "INV-COPY: a replaced source gives up its row");
             pending.commit()
         });
@@ -205,7 +206,7 @@ impl<'a> Pending<'a> {
     ) -> Result<(), Fault> {
         let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
         let cost = if device.is_some_and(|device| device.tier == Tier::Hdd) { HDD } else { NVME };
-        // On a rate-limited device, each operation that a mixed slot saves is one more for clients.
+        // Rate-limited devices use mixed slots even for primaries, because each operation saved is available to clients.
         let mixes = self.mixes(replica) || !device.is_some_and(Device::is_unlimited);
         match (plan(row.as_ref(), over, cost), row) {
             (ChunkPlan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
@@ -267,8 +268,8 @@ impl<'a> Pending<'a> {
                 *sum = image.sum(i).filter(|_| !is_hole);
             }
         }
-        // An all-zero image still gets a slot, as on the primary, which decides from its own slots whether a
-        // write needs space.
+        // An all-zero image still gets a slot, so that this replica matches the primary. The primary looks only at its own
+        // slots to decide whether a write needs space.
         if let Some(image) = &put.image {
             let lost: Vec<usize> = (0..CHUNK_BLOCKS).filter(|&b| image.is_lost(b)).collect();
             let data = match (&lost[..], old) {
@@ -281,7 +282,7 @@ impl<'a> Pending<'a> {
         Ok(())
     }
 
-    /// Fills an image's lost blocks from intact local blocks, which may be the only ones left.
+    /// Fills the blocks that the peer's image marks as lost from intact local blocks, which may be the last good copies.
     fn fill_lost_blocks(
         &self,
         image: &Payload,
@@ -494,7 +495,7 @@ impl<'a> Pending<'a> {
         Ok(())
     }
 
-    /// Lays `over` on the stored chunk `old`. Returns a row without a slot, and the chunk's data.
+    /// Applies the changes in `over` to the stored chunk `old`. Returns a row without a slot, and the chunk's data.
     fn merge_chunk(
         &self,
         old: Option<&ChunkRow>,
@@ -528,7 +529,7 @@ impl<'a> Pending<'a> {
         Ok((row, data.freeze()))
     }
 
-    /// Reads the old blocks that the new slot will have too.
+    /// Reads the blocks of `old` that `over` does not fully replace.
     fn read_remainder(
         &self,
         old: &ChunkRow,
@@ -559,7 +560,7 @@ impl<'a> Pending<'a> {
         Ok(())
     }
 
-    /// Takes a slot for the chunk and gathers its written blocks.
+    /// Allocates a slot for the chunk, and queues the writes of its blocks that are not holes.
     fn place(
         &mut self,
         replica: ReplicaId,
@@ -642,7 +643,8 @@ impl<'a> Pending<'a> {
         for place in std::mem::take(&mut self.promoted) {
             self.mixed.promoted(self.store, place);
         }
-        // A block both leaves and enters if its chunk is renamed, or if a retried round adopts it again.
+        // A block is in both `left` and `entered` if its chunk is renamed, or if a retried round adopts it again. It stays
+        // in use.
         let mut entered: Vec<_> = self.entered.drain(..).map(|e| (e.0, e.1)).collect();
         entered.sort_unstable();
         let mut vacated = Vec::new();

@@ -93,7 +93,7 @@ pub(crate) enum Job {
     Switch(Vec<Staged>),
     /// Return free space to the host.
     Reclaim(Reclaim),
-    /// Write the deferred rows and these.
+    /// Write the deferred catalog updates, and the rows of this batch.
     Write(Batch),
     /// Record in the catalog that recovery starts at batch `from`, the first of `pass`.
     Release {
@@ -167,7 +167,7 @@ pub(crate) enum Report {
         mixed: Census,
         tidied: bool,
     },
-    /// The blocks of this many `reads` have been handled.
+    /// This many `reads` of `Defragment` jobs have been handled.
     Defragmented {
         reads: usize,
         changed: Vec<Changed>,
@@ -211,7 +211,7 @@ pub(crate) enum Report {
     Released(u64),
     /// These replicas have chunks on a device that is out of service. Later jobs skip them.
     Lost(Vec<(ReplicaId, ChunkCounts)>),
-    /// The checkpoint of a held replica, unless it has to stay held.
+    /// The answer to `Reload`: the checkpoint of a held replica, or `None` if the replica must stay held.
     Reloaded(ReplicaId, Option<Box<Checkpoint>>),
     Written,
     /// The next job found no free slot, or an unreadable device. No job runs until `Resume`.

@@ -3,7 +3,7 @@
 //! Random writes change a few blocks in many chunks. Writing them in place costs one I/O each and delays
 //! journal syncs. A mixed slot makes them sequential, as in Rosenblum and Ousterhout, "The Design and
 //! Implementation of a Log-Structured File System" (TOCS 1992). Each chunk keeps its own *home* slot, so
-//! emptying a mixed slot needs no free space. Above the limit, those with the fewest live blocks are emptied.
+//! emptying a mixed slot needs no free space. When there are too many mixed slots, those with the fewest live blocks are emptied.
 //!
 //! [Extent slots](crate::store::extent_slots) are mixed slots that the journal writer fills. They read nearly as fast
 //! as a chunk's own slot, so they are emptied only for space or once they are mostly unused.
@@ -78,7 +78,7 @@ pub(crate) struct Mixed {
     filling: BTreeMap<u16, (u32, usize)>,
     /// Slots that may be empty; `release` checks them.
     emptied: BTreeSet<Place>,
-    /// Could not be emptied; tried again after the next round.
+    /// Slots that could not be emptied. Compaction skips them until the next round.
     spared: BTreeSet<Place>,
     /// The devices that are out of service, and how many of `slots` are on them.
     out_of_service: BTreeSet<u16>,
@@ -138,7 +138,7 @@ impl Mixed {
     pub(crate) fn finish_recovery(&mut self, store: &Store) {
         let mut places: Vec<Place> = self.slots.keys().copied().collect();
         for &place in &places {
-            // The index does not record how a slot was filled, so the size of its pieces decides.
+            // The index does not record which slots are extent slots, so infer that from the average number of blocks per chunk.
             let Slot { tenants, blocks, .. } = &self.slots[&place];
             let has_extents = *blocks >= tenants.len() * EXTENT_BLOCKS_MIN;
             if has_extents || self.extents.contains(place) {
@@ -308,8 +308,8 @@ impl Mixed {
         self.filling.retain(|&device, &mut (slot, _)| slots.contains_key(&Place { device, slot }));
     }
 
-    /// Selects up to `most` slots to empty: those over the limit, and at most half-full ones to make room for
-    /// `coming` more.
+    /// Selects up to `most` slots to empty. Slots in excess of the limit are always selected. Further slots are selected to
+    /// make room for `coming` new ones, but only if they are at most half full.
     pub(super) fn surplus(&mut self, coming: usize, most: usize) -> Emptying {
         let too_many = self.reachable().saturating_sub(self.max);
         let for_space = (self.reachable() + coming).saturating_sub(self.max);
@@ -365,7 +365,7 @@ impl Mixed {
         (places, chunks)
     }
 
-    /// Excludes the slots of exactly these devices from compaction, and from the limit on space.
+    /// Replaces the set of devices that are out of service. Their slots are not compacted, and do not count towards `max`.
     pub(super) fn set_out_of_service(&mut self, devices: BTreeSet<u16>) {
         self.unreachable =
             self.slots.keys().filter(|place| devices.contains(&place.device)).count();

@@ -5,8 +5,9 @@
 //!
 //! Overwriting a full block in place is safe: its entry stays in the journal, under a durable commit point,
 //! until the catalog has the new checksum, so recovery rewrites it. A partial block depends on the old
-//! content, so it goes to a mixed slot or moves with its chunk to a fresh slot. So does a block whose entry recovery
-//! would not replay: a learner applies entries before they are durable, and a restart drops those of a transfer.
+//! content, so it goes to a mixed slot or moves with its chunk to a fresh slot. The same applies to a block whose entry
+//! recovery would not replay: a learner applies entries before they are durable, and a restart drops the entries applied
+//! during a transfer.
 
 mod best_effort;
 mod block_repair;

@@ -61,7 +61,7 @@ pub(crate) fn hdd_time(has_slot: bool, over: &ChunkOverlay, limits: Limits) -> D
     let blocks: Vec<u16> = written(over).collect();
     let partial = over.blocks.values().any(|block| matches!(block, BlockOverlay::Partial(_)));
     let (operations, bytes) = if over.source.is_some() {
-        // It is not yet known whether the round can rename the source.
+        // Assume a full copy, because it is not yet known whether the target can take over the source chunk's slot.
         (2, CHUNK_BYTES)
     } else if blocks.is_empty() || over.stored.is_some() {
         return Duration::ZERO;
@@ -78,7 +78,7 @@ pub(crate) fn hdd_time(has_slot: bool, over: &ChunkOverlay, limits: Limits) -> D
     operations * if limits.is_unlimited() { modelled } else { limited }
 }
 
-/// The cost model assumes that 1/N of mixed-slot blocks are later moved home; the rest are overwritten first.
+/// The cost model assumes that 1/N of mixed-slot blocks later move to their chunk's own slot. The rest are overwritten first.
 const HOMECOMING_SHARE: u64 = 4;
 
 /// Whether the changed blocks are scattered enough to be cheaper in a mixed slot than in place.

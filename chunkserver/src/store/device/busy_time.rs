@@ -7,7 +7,7 @@ use std::{
 
 use super::host_time::HostTime;
 
-/// The most reported time that may wait to be counted. Concurrent reads report more time than has passed.
+/// Upper bound of `BusyCounters::reported`. The durations of concurrent reads add up to more than the time that has passed.
 const REPORTED_MAX: Duration = Duration::from_millis(200);
 
 /// A device's busy-time counter, shared by all shards under a briefly held lock.
@@ -33,7 +33,7 @@ struct BusyCounters {
     in_flight: u32,
     /// The time up to which `totals` is complete.
     updated: Duration,
-    /// The duration of clients' direct reads, for which the device counts as busy after their report.
+    /// The time that clients have reported for their direct reads, and that has not yet been counted as busy time.
     reported: Duration,
     totals: Totals,
 }

@@ -152,7 +152,7 @@ pub struct Device {
     slots: Mutex<Slots>,
     /// How many of the allocated slots are mixed slots.
     mixed: AtomicU32,
-    /// How many of the allocated slots hold pieces.
+    /// How many of the allocated slots hold pieces, which are cached parts of chunks on slow devices.
     piece_slots: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<Option<Growth>>,
@@ -164,7 +164,7 @@ pub struct Device {
     scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
-    /// Replaces the bucket if the limits have a seek time.
+    /// Emulates a disk arm. It is used instead of `bucket` if the limits have a seek time.
     arm: Mutex<Arm>,
     budget: Mutex<DeviceBudget>,
     pub(super) time: Arc<dyn HostTime>,
@@ -284,7 +284,7 @@ impl Device {
         self.is_in_service() && !self.is_draining()
     }
 
-    /// Whether the callers of a device that hangs continue once it is paused.
+    /// Whether system calls run on separate threads, so that callers can stop waiting once a hung device is paused.
     pub(super) fn is_isolated(&self) -> bool {
         self.is_isolated
     }
@@ -316,7 +316,7 @@ impl Device {
         self.piece_slots.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// The space that holds copies of parts of slower chunks. It does not count as used.
+    /// The space used to cache parts of chunks from slower devices. It does not count as used.
     pub(crate) fn piece_bytes(&self) -> u64 {
         u64::from(self.piece_slots.load(Ordering::Relaxed)) * CHUNK_BYTES
     }
@@ -327,7 +327,7 @@ impl Device {
         (slots.available(), slots.capacity())
     }
 
-    /// Number of allocated slots, except mixed slots and those of pieces, which give way to new chunks.
+    /// Number of allocated slots, excluding mixed slots and piece slots, which are freed when new chunks need the space.
     pub(crate) fn used_slots(&self) -> u32 {
         let (available, capacity) = self.room();
         let mixed = self.mixed.load(Ordering::Relaxed);
@@ -393,8 +393,8 @@ impl Device {
         self.service.state() == ServiceState::InService
     }
 
-    /// Must be held from a write until its sync, so that the sync fails if the device has left service in between. The kernel
-    /// reports a lost write only to the first sync.
+    /// Returns a guard that the caller must hold from a write until its sync, so that the sync fails if the device has left
+    /// service in between. The kernel reports a lost write only to the first sync.
     pub(crate) fn begin_writes(&self) -> Result<InFlight, DeviceError> {
         self.service.admit().map_err(|error| self.out_of_service(error))
     }
@@ -469,7 +469,7 @@ impl Device {
             if !self.is_isolated {
                 return self.file.read_at(offset, buf);
             }
-            // An abandoned read outlives the caller's buffer.
+            // Read into a separate buffer, because an abandoned read may continue after the caller has freed `buf`.
             let mut own = AlignedBuf::stale(buf.len());
             let own = self.call(move |file| file.read_at(offset, &mut own).map(|()| own))?;
             buf.copy_from_slice(&own);
@@ -535,7 +535,7 @@ impl Device {
         if whole { CHUNK_BYTES as usize } else { PIECE_BYTES }
     }
 
-    /// Writes parts given by slot and offset within it.
+    /// Writes each part, which is given as a slot, an offset within that slot, and the data.
     pub(crate) fn write(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<(), DeviceError> {
         self.await_readers(parts.iter().map(|&(slot, ..)| slot));
         let _busy = self.busy.begin();

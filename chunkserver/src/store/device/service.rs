@@ -28,7 +28,7 @@ pub(crate) struct Service {
     pub(super) passed_tests: AtomicU32,
 }
 
-/// Keeps a device that has left service from returning (INV-LATE).
+/// Guard for an operation in flight. While it exists, a device that has left service cannot return to service (INV-LATE).
 #[derive(Debug)]
 pub(crate) struct InFlight(Arc<Service>);
 
@@ -59,7 +59,7 @@ impl Service {
 
     /// Admits an operation, unless the device is out of service.
     pub(super) fn admit(self: &Arc<Self>) -> Result<InFlight, DiskError> {
-        // The count rises before the check, so a test that follows a pause cannot miss this operation.
+        // Increment before checking the state, so that a health test that starts after a pause always sees this operation.
         self.in_flight.fetch_add(1, SeqCst);
         let admitted = InFlight(Arc::clone(self));
         if self.state() == ServiceState::InService {

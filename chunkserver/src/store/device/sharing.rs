@@ -59,7 +59,8 @@ impl SharedScheduler {
         self.lock().scheduler.has_delayed_reads()
     }
 
-    /// Runs `change`, then wakes a shard that can start a request. The `caller` is not woken, and must ask.
+    /// Runs `change`, then wakes a shard that can start a request. The `caller` shard is not woken, and must check the
+    /// queue itself.
     pub(crate) fn with<T>(
         &self,
         caller: Option<usize>,

@@ -70,8 +70,8 @@ fn run(
     result
 }
 
-/// Submits, and waits for at least `want` to end. An interrupted wait is begun again: the buffers belong
-/// to the kernel until every write has ended.
+/// Submits the queued writes, and waits until at least `want` have completed. An interrupted wait is retried, because the
+/// kernel uses the buffers until every write has completed.
 fn wait(ring: &mut IoUring, want: usize) {
     while let Err(error) = ring.submit_and_wait(want) {
         assert!(is_transient(&error), "io_uring failed with writes under way: {error}");

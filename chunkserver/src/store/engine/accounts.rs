@@ -24,15 +24,15 @@ use crate::store::{
 /// Maximum extent slots per shard. Tracking each takes about 400 bytes of memory.
 const EXTENT_SLOTS_MAX: usize = 65_536;
 
-/// The space on which a shard draws, in chunks.
+/// The space available to a shard, in chunks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Budget {
     pub(crate) capacity: u64,
-    /// Number of shards that draw on `capacity`.
+    /// Number of shards that share `capacity`.
     pub(crate) shards: u64,
     /// Number of replicas on those shards.
     pub(crate) replicas: u64,
-    /// What this shard leaves free. With several `shards`, the others' claims must still be subtracted.
+    /// The capacity that this shard does not use. With several `shards`, the other shards' claims must still be subtracted.
     pub(crate) free: u64,
     /// The slots promised to this shard's applied entries. The devices do not report them as used.
     pub(crate) promised: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Budget {
 /// A shard's slots in each state that counts towards its claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotCounts {
-    /// Excludes uncommitted entries, which only the replicas know.
+    /// Slots that new chunks will need when they are destaged. Excludes uncommitted entries, which the store does not track.
     pub(super) promised: u64,
     pub(super) reserved: u64,
     pub(super) stored: u64,
@@ -67,9 +67,9 @@ pub(crate) struct Accounts {
     /// Slots charged for direct overwrites since the claim was last published.
     overwrites: u64,
     reserved: Reservations,
-    /// Number of orphaned slots of each replica.
+    /// Number of slots that each out-of-service or deleted replica still occupies.
     orphaned: BTreeMap<ReplicaId, u64>,
-    /// The same for the replicas that are or were held.
+    /// Number of slots on each device, for the replicas that are or were held.
     held: BTreeMap<ReplicaId, ChunkCounts>,
     extent_slots_max: usize,
 }
@@ -92,7 +92,7 @@ impl Accounts {
         }
     }
 
-    /// Charges the second slot that a chunk holds until its overwrite is destaged.
+    /// Adds one slot to the shard's claim, because an overwritten chunk occupies two slots until the overwrite is destaged.
     pub(super) fn charge_overwrite(&mut self) {
         self.overwrites += 1;
         self.account.charge();
@@ -106,7 +106,7 @@ impl Accounts {
         self.account.clone()
     }
 
-    /// The capacity on which this shard draws, in chunks, and the number of shards that do so.
+    /// The capacity in chunks, and the number of shards that share it.
     pub(super) fn limit(&self) -> (u64, u64) {
         (self.store.capacity_chunks(), self.store.shards() as u64)
     }
@@ -221,7 +221,8 @@ impl Accounts {
         (unneeded / shards).min(self.store.mixed_share()) as usize
     }
 
-    /// Leaves a quarter of the mixed slots to small writes, because compaction does not empty extent slots.
+    /// Limits extent slots to three quarters of the mixed slots. The rest is for small writes, because compaction does not
+    /// empty extent slots.
     pub(super) fn limit_extent_slots(&mut self, free: u64) {
         self.extent_slots_max = (self.mixed_max(free) / 4 * 3).min(EXTENT_SLOTS_MAX);
     }
@@ -230,17 +231,17 @@ impl Accounts {
         self.extent_slots_max
     }
 
-    /// Number of mixed slots that cannot wait for the shard's next round, with `free` chunks left. Other shards may
-    /// fill the devices while this one is idle. The threshold is above [`mixed_max`](Self::mixed_max), so that a small
-    /// change of the free space starts no round.
+    /// Number of mixed slots that must be emptied now, given `free` chunks of space. They cannot wait for a regular round,
+    /// because other shards may fill the devices while this shard is idle. The threshold is above
+    /// [`mixed_max`](Self::mixed_max), so that a small change of the free space starts no round.
     fn mixed_surplus(&self, destaging: &Destaging, free: u64) -> u64 {
         let (capacity, shards) = self.limit();
         let tolerated = free.saturating_sub(spared_from_mixing(capacity) / 2) / shards;
         if self.store.shards() > 1 { destaging.mixed_slots().saturating_sub(tolerated) } else { 0 }
     }
 
-    /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short:
-    /// they are nearly always held, and frequent rounds would make small writes dearer.
+    /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short: some are
+    /// nearly always reserved, and frequent rounds would make small writes more expensive.
     pub(crate) fn has_slots_to_settle(&self, contents: &Contents) -> bool {
         let mut settled = self.reserved.applied(contents.replicas()).peekable();
         settled.peek().is_some()
@@ -333,7 +334,7 @@ impl Accounts {
     /// Frees the obsolete slots that no in-flight journal record refers to.
     fn free_slots(&mut self, journal: &Journal) {
         self.reserved.free(&self.store, journal);
-        // Each overwrite in progress has a reserved slot, so any further ones must have ended.
+        // Each overwrite in progress has a reserved slot, so refund the charges that exceed the number of reserved slots.
         let reserved = self.reserved.len() as u64;
         if self.overwrites > reserved {
             self.account.refund(self.overwrites - reserved);

@@ -38,7 +38,7 @@ pub(crate) struct Contents {
     overlay: Overlay,
     /// The devices whose queues must not delay a faster tier.
     slow_devices: BTreeSet<u16>,
-    /// The advisory rows of the recovered replicas, by key. They are read at start-up, when a slow disk delays no peer.
+    /// The saved heat summaries and write ages, by catalog key. They are read at start-up, when a slow disk delays no peer.
     saved: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
 }
 
@@ -204,13 +204,13 @@ impl Contents {
         counts.sum()
     }
 
-    /// Whether the overlay and slots together hold the replica. At the start of a transfer its changes are in
-    /// neither.
+    /// Whether the overlay and the slots together hold all of the replica's data. While a transfer starts, the replica's
+    /// recent changes have left the overlay but have not reached the slots.
     pub(super) fn is_readable(&self, replica: ReplicaId) -> bool {
         self.replicas.get(&replica).is_some_and(|state| !state.transfer.is_starting())
     }
 
-    /// Includes every replica that may [have moved](Self::has_moved), in order.
+    /// Lists the replicas that may [have advanced](Self::has_moved) since they were last destaged, in order.
     pub(crate) fn destageable(&self) -> impl Iterator<Item = ReplicaId> {
         self.replicas.destageable()
     }
@@ -226,7 +226,7 @@ impl Contents {
     }
 }
 
-/// Changes by the log and by destage rounds. Each ignores a replica that has been removed meanwhile.
+/// Updates from the log and from destage rounds. Each method ignores a replica that has been removed meanwhile.
 impl Contents {
     /// Adds a new or reinstated replica.
     pub(super) fn insert(&mut self, id: ReplicaId, replica: Replica) {
@@ -337,8 +337,8 @@ impl Contents {
 
 /// Changes by incoming transfers.
 impl Contents {
-    /// Starts a transfer to a replica that is applied up to `have`, and takes its own changes out of the overlay. They
-    /// must be destaged first, so that they cannot shadow incoming images.
+    /// Starts a transfer to a replica that has applied its log up to `have`. Removes the changes up to `have` from the
+    /// overlay and returns them. They must be destaged first, so that they cannot hide incoming chunk images.
     pub(super) fn begin_transfer(
         &mut self,
         replica: ReplicaId,
@@ -485,7 +485,8 @@ impl Contents {
         self.has_slow_backlog() && self.slow_device(replica, extent).is_some()
     }
 
-    /// The share of its limits that the active generation uses, in bytes or in the time of hard disks.
+    /// How full the overlay's active generation is, as a fraction of its memory limit or of its limit on hard-disk write
+    /// time, whichever fraction is larger.
     pub(super) fn overlay_fill(&self) -> f64 {
         let bytes = self.overlay.active.bytes() as f64 / self.store.config.overlay_bytes as f64;
         bytes.max(self.overlay.disk_time.fill())

@@ -47,7 +47,7 @@ use crate::store::{
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// A read defragments its range if it needed an extra disk operation per this many blocks, and at least two.
+/// A read triggers defragmentation if it needed at least one extra disk operation per this many blocks, and two or more in all.
 const BLOCKS_PER_FRAGMENT: usize = 64;
 /// Maximum reads whose blocks wait for the destager. Each keeps up to 1 MiB of memory.
 const DEFRAGMENTING_MAX: usize = 16;
@@ -82,7 +82,7 @@ pub(crate) struct Destaging {
     ending: Vec<ReplicaId>,
     compaction: Compaction,
     deferred: Arc<Deferred>,
-    /// The devices' count of changes at the last poll.
+    /// The value of `Store::service_changes` at the last poll.
     service_changes: u64,
     /// The destager waits for other shards or the file system to provide slots.
     is_starved: bool,
@@ -256,13 +256,13 @@ impl Destaging {
         Some(round.pacer.age(self.store.time.now()))
     }
 
-    /// Whether the writers are too far ahead of the running round for [`pace`](Self::pace) to slow them.
+    /// Whether the writers are so far ahead of the running round that [`pace`](Self::pace) cannot delay them enough.
     pub(super) fn is_overdrawn(&self) -> bool {
         self.round.as_ref().is_some_and(|round| round.pacer.is_overdrawn(self.store.time.now()))
     }
 
-    /// Creates the pacer for a round that destages `bytes`. Unless it is `expected`, the duration is estimated from the
-    /// previous round if that fell behind recently, and otherwise from the devices' rate limits.
+    /// Creates the pacer for a round that destages `bytes`. If `expected` is `None`, the round's duration is estimated from
+    /// the previous round if that round fell behind recently, and otherwise from the devices' rate limits.
     fn pacer_for(&self, bytes: u64, expected: Option<Duration>) -> Pacer {
         let now = self.store.time.now();
         let backlog = self.backlog.filter(|backlog| backlog.is_recent(now));
@@ -272,8 +272,8 @@ impl Destaging {
         Pacer::new(now, expected.unwrap_or_default())
     }
 
-    /// The period for which the journal should delay `records`, with only `room` bytes left. Volumes that
-    /// contend for a device are paced by fair sharing instead, which spares the light ones.
+    /// The period for which the journal should delay `records`, with only `room` bytes left. Returns `None` if volumes
+    /// contend for a device: fair sharing then paces them, without delaying the volumes that do little I/O.
     pub(super) fn pace(&mut self, records: &[Record], room: u64) -> Option<Range<Duration>> {
         // An inline round ends before the next append.
         let round = self.round.as_mut().filter(|_| self.store.execution == Execution::Threads)?;
@@ -392,8 +392,8 @@ impl Destaging {
     /// Repairs corrupt blocks from a peer's `image` and reports `Completion::Mended`. `extent` must consist of full
     /// blocks within one chunk, and the image must match its own checksums.
     ///
-    /// A block of the image is used if it matches the stored checksum, or if `of`, the image's last change,
-    /// equals the local chunk's. That change may still be in the overlay, which takes precedence for reads.
+    /// A block of the image is used if it matches the stored checksum, or if `of`, the sequence of the image's last change,
+    /// is also the local chunk's last change. That change may still be in the overlay, which takes precedence for reads.
     pub(crate) fn repair_blocks(
         &mut self,
         contents: &Contents,
@@ -502,8 +502,8 @@ impl Destaging {
         !self.store.devices().iter().all(Device::is_in_service)
     }
 
-    /// Holds the replicas on devices that have left service, whichever shard saw that. The store fails if all devices have
-    /// failed. Returns whether any device has changed its state.
+    /// If any device has changed its state, asks the destager to hold the replicas on devices that are out of service, and
+    /// returns true. Any shard may have caused the change. The store fails if all devices have failed.
     pub(super) fn look_at_devices(&mut self) -> bool {
         let changes = self.store.service_changes();
         let has_changed = changes != std::mem::replace(&mut self.service_changes, changes);

@@ -86,7 +86,7 @@ impl DirectWrites<'_> {
         *slot = Some(target.place());
         *block = target.block();
         self.accounts.reserve(*replica, entry.position, target, ticket);
-        // The claim already includes the promised slot of a new chunk, but not an extent slot beside it.
+        // The shard's claim already counts one slot for a new chunk. Any other newly reserved slot must be charged.
         let is_promised =
             matches!(target, Target::Chunk(_)) && !self.contents.holds(*replica, chunk);
         if self.accounts.reserved().len() > before && !is_promised {
@@ -94,8 +94,9 @@ impl DirectWrites<'_> {
         }
     }
 
-    /// Whether a sequential stream enters a chunk with this write. Its first blocks may have come in a small write.
-    /// A write to the start of a segment counts as one, because the stream would come from another replica.
+    /// Whether this write is a sequential stream's first large write to a chunk. A small write may have covered the first
+    /// blocks. A write to the start of a segment always qualifies, because the stream's previous write went to another
+    /// segment.
     fn starts_chunk(&self, replica: ReplicaId, extent: Extent, follows: bool) -> bool {
         let previous = extent.chunks().start.checked_sub(1);
         extent.offset() % CHUNK_BYTES < EXTENT_BLOCKS_MIN as u64 * BLOCK_BYTES
@@ -104,7 +105,7 @@ impl DirectWrites<'_> {
                     .is_none_or(|c| self.accounts.reserved().extents().has_dedicated((replica, c))))
     }
 
-    /// Pins blocks of an extent slot. `is_stream` asks for a dedicated one.
+    /// Pins blocks of an extent slot. With `is_stream`, the chunk gets an extent slot that is dedicated to it.
     fn pin_extent(
         &self,
         device: &Device,
@@ -152,8 +153,8 @@ impl DirectWrites<'_> {
             && !self.may_take_promised_slot()
     }
 
-    /// Whether another reservation might take a slot that is promised to a new chunk. The device counts such
-    /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
+    /// Whether another reservation might take a slot that is promised to a new chunk. The device counts such slots as free.
+    /// The exact count is slow, so it is skipped while there are fewer reservations than [`spare_chunks`].
     fn may_take_promised_slot(&self) -> bool {
         self.accounts.reserved().len() as u64 + 1
             >= spare_chunks(self.contents.store.share_chunks())

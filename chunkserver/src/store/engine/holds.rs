@@ -38,13 +38,14 @@ pub(crate) struct Holds {
 #[derive(Debug, Default)]
 struct Hold {
     devices: Vec<u16>,
-    /// The last journal record that may be the replica's.
+    /// The newest journal record that may belong to the replica.
     last_record: Ticket,
     /// The log above the checkpoint.
     entries: Vec<Entry<Payload>>,
     /// `entries` is not what a restart would find, so the replica must be rewound before it returns.
     is_incomplete: bool,
-    /// The job that saves the replica's last state. It overwrites the checkpoint, so it waits for the release.
+    /// The job that saves the replica's last state. It overwrites the checkpoint, so it runs only once the replica is
+    /// released as lost.
     note: Option<Job>,
     reload: Reload,
 }
@@ -103,7 +104,7 @@ impl ShardStore {
             hold.devices = chunks.keys().copied().collect();
             hold.last_record = self.journal.last_ticket();
             if matches!(hold.reload, Reload::Done(_)) {
-                // The destager holds the replica again, and only another reload ends that.
+                // The destager holds the replica again, so the reloaded checkpoint is obsolete and must be requested again.
                 hold.reload = Reload::Idle;
             }
             self.accounts.hold(replica, chunks);
@@ -151,7 +152,7 @@ impl ShardStore {
         }
     }
 
-    /// Drops the logs of the held replicas that `is_spare` accepts, where that is necessary.
+    /// Drops the log of each held replica that `is_spare` accepts, if that log is incomplete or the journal is blocked.
     pub(crate) fn rewind_held(&mut self, is_spare: impl Fn(ReplicaId) -> bool) {
         let Holds { held, pinning, blocking, .. } = &mut self.holds;
         let mut rewound = Vec::new();
@@ -170,7 +171,7 @@ impl ShardStore {
         if rewound.is_empty() {
             return;
         }
-        // The logs of the replicas that are still needed may fit now.
+        // The journal may now have room to re-append the logs of the remaining held replicas.
         pinning.retain(|id| {
             held[id].is_incomplete || !self.journal.carry_held(*id, &held[id].entries)
         });
@@ -196,12 +197,13 @@ impl ShardStore {
         self.journal.release(&self.contents, &mut self.destaging);
     }
 
-    /// Takes the next step to end a hold. At the end, returns the replica as a restart would find it: the caller applies its
-    /// committed entries, or, if it was rewound, [takes it up](Self::take_up) as any damaged replica.
+    /// Takes the next step to end a hold. After the last step, returns the replica as a restart would find it. The caller
+    /// then applies its committed entries, or passes a rewound replica to [`take_up`](Self::take_up) like any damaged
+    /// replica.
     pub(crate) fn return_held(&mut self, replica: ReplicaId) -> Option<Recovered> {
         self.held_state(replica).filter(|state| *state == ServiceState::InService)?;
         let hold = self.holds.held.get_mut(&replica)?;
-        // The returned entries count as durable, and an old read must not complete on the new state.
+        // Wait until the replica's records are durable, as the caller will assume, and until its old reads have finished.
         if hold.is_incomplete
             || !self.journal.is_durable(hold.last_record)
             || self.reads.involves(replica)

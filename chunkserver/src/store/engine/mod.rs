@@ -12,7 +12,7 @@
 //! | [`Accounts`] | the claim on the devices, and the reserved slots |
 //! | [`Moves`] | the moves between devices |
 //! | [`Damaged`] | the replicas that are out of service |
-//! | [`Holds`] | the logs of those that wait for a device |
+//! | [`Holds`] | the logs of the replicas that wait for their device to return to service |
 //!
 //! **To follow a write**, start in `write_path.rs`. `append` queues a record in `journal.rs`, and `apply` adds the
 //! committed entry to the overlay. `freeze` starts a background *destage round* in `destaging.rs`, which writes the
@@ -183,7 +183,7 @@ pub struct ShardStore {
     pub(crate) moves: Moves,
     /// The reports of all workers, in the order in which they finished.
     inbox: Arc<Inbox<Report>>,
-    /// The reports that `poll` is handling. A field, so that a request does not allocate the queue.
+    /// The reports that `poll` is handling. The queue is kept here so that `poll` need not allocate one for each call.
     polled: VecDeque<Report>,
 }
 
@@ -345,12 +345,13 @@ mod test_hooks {
             self.journal.delay(std::time::Duration::ZERO..until);
         }
 
-        /// Runs the movers but not the destager, so that tests can act between a copy and its switch.
+        /// Runs only the movers, so that tests can act after a chunk is copied, but before the destager points the chunk's
+        /// row at the new slot.
         pub(crate) fn stage_moves(&mut self) {
             self.moves.turn(&self.inbox);
         }
 
-        /// Handles only the oldest report of a mover, as if its thread had come no further.
+        /// Handles only the oldest report of a mover, as if the mover had not yet sent its later reports.
         pub(crate) fn handle_mover_report(&mut self) {
             let mut reports = self.inbox.drain();
             let Some(Report::Destage(report)) = reports.pop_front() else {

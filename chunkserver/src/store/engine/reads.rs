@@ -42,10 +42,10 @@ use crate::tiering::{Access, ChunkId, Run as PieceRun, SegmentKey};
 /// read into runs that must be copied together.
 const LONG_BLOCKS_MIN: usize = 32;
 
-/// Journal records after a client read during which further reads are expected.
+/// After a client read, further reads are expected until this many more journal records have been appended.
 const READING_RECORDS: u64 = 256;
 
-/// Cached blocks that are freed at a time. More would delay a client that returns.
+/// Cached blocks that are freed at a time. Freeing more would delay a client request that arrives meanwhile.
 const SHRINK_BLOCKS: usize = 2_048;
 
 /// The state of a shard's reads.
@@ -58,10 +58,10 @@ pub(crate) struct Reads {
     reader: WorkerPool<Reader>,
     /// Low-priority reader for scrub and rebuild.
     aside: WorkerPool<Reader>,
-    /// Reads through the ring. `inline` blocks the shard's thread for a lone read that cannot use the ring.
+    /// Reads through `io_uring`. If the only read in flight cannot use `io_uring`, `inline` may run it on the shard's thread.
     fetcher: Fetcher,
     inline: Reader,
-    /// Looks up uncached rows on the shard's thread. `locators` does so while that is slow.
+    /// Looks up uncached rows on the shard's thread. While look-ups are slow, the `locators` threads run them instead.
     locator: Locator,
     /// `None` if no device can use the ring.
     locators: Option<WorkerPool<Locator>>,
@@ -71,15 +71,16 @@ pub(crate) struct Reads {
     /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
     /// entries.
     blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
-    /// Each rotational or rate-limited device of several has its own readers, so that its queue delays no other.
+    /// On a server with several devices, each rotational or rate-limited device has its own readers, so that its queue does
+    /// not delay the other devices.
     slow_readers: BTreeMap<u16, WorkerPool<Reader>>,
-    /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
+    /// Reads from rate-limited devices for the volumes that use less than their share. `None` without such a device.
     priority_readers: Option<WorkerPool<Reader>>,
     has_priority: bool,
     pub(crate) pieces: Pieces,
     /// Jobs that wait for the buffer of a promotion that is reading their chunk.
     joined: Vec<Job>,
-    /// A parked read waits for a copy to be destaged.
+    /// Whether a parked read needs a destage round, because it waits for a chunk copy to be destaged.
     wants_round: bool,
     inbox: Arc<Inbox<super::Report>>,
 }
@@ -107,7 +108,7 @@ impl Reads {
             let locators = (0..threads).map(|_| locator.sibling()).collect();
             WorkerPool::start(store.execution, &format!("locate-{shard}"), locators, inbox)
         };
-        // The index of pieces takes the other half.
+        // With a slow tier, the block cache gets half of its memory, and the index of pieces gets the other half.
         let cache_bytes = store.config.cache_bytes / if store.has_slow_tier() { 2 } else { 1 };
         Ok(Self {
             locators: store.is_fast().then(locators).transpose()?,
@@ -255,12 +256,12 @@ impl Reads {
                 self.aside.give(job);
                 continue;
             }
-            // Only the readers compare `exactly` with the catalog.
+            // A read of a copied chunk goes to a reader thread, because only readers check `job.exactly` against the catalog.
             if job.target.is_some() {
                 self.give(contents.device_id(job.replica, job.chunk), job);
                 continue;
             }
-            // The sources follow in order of cost. A chunk that is moving between tiers is already in memory.
+            // Try the cheapest source first. A chunk that is moving between tiers is already in memory.
             if uses_cache && let Some(runs) = read_buffer(contents, moves, &job) {
                 self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
                 continue;
@@ -280,7 +281,7 @@ impl Reads {
                 continue;
             }
             let is_slow = device.is_some_and(|id| contents.is_slow(id));
-            // A second operation would queue behind the promotion's, and then seek back for the same bytes.
+            // A promotion is already reading this chunk, so wait for its buffer. A second disk read would only queue behind it.
             if is_slow
                 && uses_cache
                 && job.plan.is_none()
@@ -338,7 +339,7 @@ impl Reads {
         own.unwrap_or(&mut self.reader).give(job);
     }
 
-    /// Lets pieces serve a job. Returns the job if it needs the chunk's own device.
+    /// Tries to serve a job from the pieces cached on flash. Returns the job if it needs the chunk's own device.
     fn try_pieces(&mut self, contents: &Contents, job: Job) -> Option<Job> {
         let Some(segment) = slow_segment(contents, job.replica, job.chunk) else {
             return Some(job);
@@ -352,7 +353,7 @@ impl Reads {
         None
     }
 
-    /// Fills the wanted pieces of a chunk ahead of their reader.
+    /// Prefetches the pieces of a chunk that the tiering policy wants on flash.
     pub(crate) fn load_pieces(&mut self, contents: &Contents, replica: ReplicaId, chunk: u32) {
         let job = self.try_pieces(contents, Job::new(replica, chunk));
         if let Some(job) = job.filter(|job| job.plan.is_some()) {
@@ -360,7 +361,8 @@ impl Reads {
         }
     }
 
-    /// Ends a job's use of pieces. Returns its report, unless it was a load or must now read the chunk itself.
+    /// Finishes a job that may have used pieces. Returns `None` if the job was only a prefetch, or if the pieces could not
+    /// serve it and it has been reissued to the chunk's own device. Otherwise returns the report.
     pub(super) fn settle_pieces(
         &mut self,
         contents: &Contents,
@@ -406,7 +408,7 @@ impl Reads {
         let device = mapped.and_then(|mapped| contents.store.device(mapped.device?));
         let is_served = device.is_some_and(|device| self.fetcher.serves(device));
         let Some(locators) = self.locators.as_mut().filter(|_| is_served) else { return Err(job) };
-        // A reinstated replica's sequences are lowered in the index before they are in the catalog.
+        // Trust the index's sequence only if no catalog update is deferred: reinstating a replica lowers it in the index first.
         let changed = mapped.map(|mapped| mapped.changed).filter(|_| self.deferred.is_empty());
         let lookup = Lookup { job, changed };
         if self.locator.is_quick(alone) {
@@ -457,8 +459,8 @@ impl Reads {
         }
     }
 
-    /// Follows a change to a chunk's row. Only clients' reads add rows to the cache: most writes are to secondaries, whose
-    /// rows would displace those of the primaries.
+    /// Updates a chunk's row only if it is already cached. Only clients' reads add rows to the cache: most writes are to
+    /// secondaries, whose rows would displace those of the primaries.
     pub(super) fn update_row(&mut self, Changed { replica, chunk, row, .. }: &Changed) {
         if self.rows.remove((*replica, *chunk)) {
             self.set_row(*replica, *chunk, row.clone());
@@ -627,7 +629,7 @@ fn read_buffer(contents: &Contents, moves: &Moves, job: &Job) -> Option<Runs> {
 
 /// The segment of a chunk that is on a slow device. Only such chunks have pieces.
 fn slow_segment(contents: &Contents, replica: ReplicaId, chunk: u32) -> Option<SegmentKey> {
-    // The common server without a slow tier must not pay for a look-up.
+    // Most servers have one device, and skip the look-up of the chunk's device.
     if contents.devices().len() == 1 || !contents.is_slow(contents.device_id(replica, chunk)?) {
         return None;
     }

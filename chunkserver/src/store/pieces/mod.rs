@@ -1,6 +1,7 @@
 //! Clean copies of small parts of slow chunks, on the fastest tier. The [tiering policy](crate::tiering) chooses them.
 //!
-//! The policy *wants* a piece, the next read of it *fills* it from the slow device, and a writer then stores it on flash.
+//! The policy marks a piece as *wanted*. The next read of the piece *fills* it from the slow device, and a writer stores it
+//! on flash.
 //! Every hit is verified against the chunk's current checksums, so a stale, damaged or lost piece is only a miss (INV-PIECE).
 //! The store therefore needs no hook for writes, rollbacks or repairs, and keeps no record of pieces on disk.
 //!
@@ -32,7 +33,7 @@ use slots::{Cell, SlotId, Task, Write, Writer};
 pub(crate) use slots::{PieceSlots, Written};
 
 const PIECE_BLOCKS: usize = (PIECE_BYTES / BLOCK_BYTES) as usize;
-/// Pieces that may wait in memory for the writer, which is 8 MiB. Further ones are dropped (INV-BOUND).
+/// Maximum pieces (8 MiB in all) that may wait in memory for the writer. Further pieces are dropped (INV-BOUND).
 const UNWRITTEN_MAX: usize = 128;
 
 #[derive(Debug)]
@@ -59,11 +60,11 @@ pub(crate) enum PieceEvent {
 /// What the caller must do with a job.
 #[derive(Debug)]
 pub(super) enum Route {
-    /// Give it to the readers of the chunk's device. It may have gained a fill.
+    /// Give the job to the readers of the chunk's device. The job may now also fill wanted pieces.
     Device(Job),
-    /// Give it to the readers of flash.
+    /// Give the job to the readers of the flash device.
     Flash(Job),
-    /// Nothing, until [`Pieces::take_waiting`] returns it.
+    /// Do nothing. The job waits for another job's fill, and [`Pieces::take_waiting`] returns it later.
     Waits,
 }
 
@@ -211,7 +212,8 @@ impl Pieces {
         fill.unwrap_or(0..0)
     }
 
-    /// Ends a plan whose blocks have been verified or not, and returns whether the job may use them.
+    /// Finishes a job's `plan`, and returns whether the job may use the blocks that it read. `is_verified` means that those
+    /// blocks matched their checksums.
     pub(super) fn finish(&mut self, plan: &BlockSources, is_verified: bool) -> bool {
         let mut is_served = is_verified;
         let has_fill_failed = !plan.fill.is_empty() && plan.filled.is_none();
@@ -219,7 +221,7 @@ impl Pieces {
             let id = plan.piece(hit.number);
             let state = self.states.get(&id);
             if !matches!(state, Some(PieceState::Ready { fill, .. }) if *fill == hit.fill) {
-                // The cell may have passed to another volume during the read.
+                // The piece was dropped during the read, so its cell may now hold another volume's data.
                 is_served &= hit.buffer.is_some();
             } else if !is_verified && !has_fill_failed {
                 self.lose(id);

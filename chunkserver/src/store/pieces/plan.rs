@@ -44,7 +44,7 @@ pub(crate) struct BlockSources {
     pub(super) fill: Range<usize>,
     /// Their verified contents, once they have been read.
     pub(super) filled: Option<Bytes>,
-    /// The job's other pieces.
+    /// The job's other pieces, which are already cached.
     pub(super) hits: Vec<Hit>,
 }
 
@@ -53,8 +53,8 @@ impl BlockSources {
         PieceId { piece: self.base.piece + number as u32, ..self.base }
     }
 
-    /// Runs the fill, and returns `blocks` if they match the chunk's current checksums (INV-PIECE). The caller handles any
-    /// failure by reading the chunk itself, which also reports its errors.
+    /// Reads the pieces in `fill`, and returns `blocks` if they match the chunk's current checksums (INV-PIECE). After any
+    /// failure, the caller reads from the chunk's own slot instead, and that read reports any real error.
     pub(crate) fn run(
         &mut self,
         store: &Store,

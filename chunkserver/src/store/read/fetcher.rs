@@ -19,9 +19,9 @@ use crate::store::{
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// A read's tag is `job * TAGS_PER_JOB + index`. The index is [`SPAN`], or where the run starts in `Job::blocks`.
 const TAGS_PER_JOB: u64 = 512;
-/// Stands for the read that covers all runs in the chunk's own slot.
+/// The index in the tag of a single read that covers all runs in the chunk's own slot.
 const SPAN: u64 = 256;
-/// Unwanted blocks that are cheaper to read than one more disk operation.
+/// Reading through a gap of up to this many unwanted blocks is cheaper than issuing another disk operation.
 const GAP_BLOCKS: usize = 4;
 
 /// A shard's in-flight `io_uring` reads.
@@ -30,7 +30,7 @@ pub(crate) struct Fetcher {
     store: Arc<Store>,
     ring: Ring,
     fetches: HashMap<u64, Fetch, IntegerHash>,
-    /// Reads that have been reported as failed, but keep their device from returning until the kernel completes them.
+    /// Reads that have been reported as failed. Their device cannot return to service until the kernel completes them.
     abandoned: HashMap<u64, Abandoned, IntegerHash>,
     next: u64,
 }
@@ -153,8 +153,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Submits queued reads. With `wait`, blocks briefly for a lone read on flash, which is cheaper than polling
-    /// later. No signal announces that read.
+    /// Submits queued reads. With `wait`, blocks briefly if the only read in flight is on flash, which is cheaper than
+    /// polling later. The completion of that read does not trigger [`signal`](Self::signal).
     pub(crate) fn submit(&mut self, wait: bool) {
         let Ring::Here(ring) = &mut self.ring else { return };
         let is_quick =
@@ -222,8 +222,8 @@ impl Fetch {
         }
     }
 
-    /// Cuts the runs of the chunk's own slot out of their span. A read error may lie in a gap, so it counts as a
-    /// mismatch: the retry reads each run separately.
+    /// Extracts the wanted runs from a single read that spans them. A read error may come from an unwanted block between
+    /// the runs, so it counts as a mismatch, and the retry reads each run separately.
     fn fill_span(&mut self, read: Option<AlignedBuf>) {
         self.waiting -= 1;
         let data = read.map(AlignedBuf::freeze);

@@ -26,7 +26,7 @@ const SHORT_BLOCKS_MAX: usize = 4;
 
 /// The checksums of consecutive blocks. A read of one block allocates no memory for them.
 pub(crate) type Sums = SmallVec<[u64; 2]>;
-/// The runs of one job, of which a small read has one.
+/// The runs of one job. A small read has only one run, and so allocates no memory for the list.
 pub(crate) type Runs = SmallVec<[Run; 1]>;
 
 /// A request for blocks of one chunk.
@@ -36,7 +36,7 @@ pub(crate) struct Job {
     pub(crate) id: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) chunk: u32,
-    /// The copy of `chunk` for which the blocks are read, if any. It has not been destaged.
+    /// Set if the read is for a chunk copy that has not been destaged. This is the copy's target, and `chunk` is its source.
     pub(crate) target: Option<u32>,
     /// Ascending block numbers within the chunk. Without a `plan`, an empty list requests a latency probe of every device.
     pub(crate) blocks: SmallVec<[u16; 8]>,
@@ -64,7 +64,7 @@ impl Job {
         }
     }
 
-    /// Short reads are cached, and run on the shard's thread if no other is in flight and the device is prompt.
+    /// Short reads are cached. They run on the shard's thread if no other read is in flight and the device responds quickly.
     pub(crate) fn is_short(&self) -> bool {
         self.blocks.len() <= SHORT_BLOCKS_MAX && !self.lossy
     }

@@ -9,11 +9,12 @@ use crate::tiering::{
     table::{ChunkId, Placement, SegmentKey},
 };
 
-/// Guesses that may wait for a move. The oldest is dropped.
+/// Maximum guesses that may wait for a move. Beyond this, the oldest guess is dropped.
 const GUESSES_MAX: usize = 32;
 
 impl ShardTiering {
-    /// Passes a read of a chunk to the model of the slowest tier, and charges the guess that delays it.
+    /// Records a read in the timing model of the slowest tier. If a guessed promotion delayed the read, charges the delay
+    /// to that guess.
     pub(super) fn time_read(
         &mut self,
         time: Duration,
@@ -37,7 +38,7 @@ impl ShardTiering {
         }
     }
 
-    /// Records that a move which has started reads or writes its chunk, unlike an eviction to a kept copy.
+    /// Records that a started move copies its chunk. An eviction does not, if the slower tier has kept the chunk's data.
     pub(crate) fn copies(&mut self, time: Duration, started: Move) {
         if started.from.max(started.to) == self.tiers.slowest() {
             let is_guess = started.to < started.from && self.is_guessed(started.chunk);
@@ -81,7 +82,8 @@ impl ShardTiering {
                 && let Some(moves) = self.promote(id, self.tiers.fastest(), Claim::Guess, now)
             {
                 self.offered_guess = Some(id);
-                // Where misses are promoted, the miss would have evicted the same chunk.
+                // Charge the eviction to the guess only if the volume does not promote on a miss. Otherwise the miss would
+                // have evicted the same chunk.
                 if let Some(eviction) = moves.1
                     && self
                         .volumes
@@ -112,7 +114,7 @@ impl ShardTiering {
             || self.pieces.as_ref().is_some_and(|pieces| pieces.predictor().has_history(segment))
     }
 
-    /// Sets the timing of the slowest tier, by which moves are charged and early reads credited.
+    /// Sets the timing of the slowest tier, which determines the cost of a move and the time saved by a correct guess.
     pub(crate) fn set_timing(&mut self, timing: Timing) {
         self.waits.timing = timing;
         self.predictor.miss_cost = self.waits.miss();

@@ -24,11 +24,11 @@ use super::{
     waits::Waits,
 };
 
-/// Promotions that may wait for the budget. The oldest is dropped.
+/// Maximum promotions that may wait for the I/O budget. Beyond this, the oldest is dropped.
 const QUEUE_MAX: usize = 256;
-/// Listed victims that take turns as rivals in payback trials.
+/// A payback trial compares a missed chunk with an eviction candidate. This many candidates are used in rotation.
 const RIVALS: usize = 16;
-/// Accesses from which a chunk is too hot for erasure coding.
+/// A chunk with at least this many accesses is too hot for erasure coding.
 const UNCODED_ACCESSES: f32 = 16.0;
 
 /// A client request, within one segment.
@@ -126,13 +126,13 @@ pub struct ShardTiering {
     delay: Duration,
     /// Volumes that exceeded their quota at the last survey.
     over_quota: Vec<u64>,
-    /// The excess that the last survey saw. Later excess consists of new chunks, which are not listed as victims
-    /// yet, so it must not evict hot ones.
+    /// Each tier's `Room::excess` at the last survey. Any later excess comes from new chunks, which are not yet listed for
+    /// eviction, so it must not cause hot chunks to be evicted.
     surveyed_excess: [u64; TIERS],
     residents: [u64; TIERS],
-    /// Rejected candidates of the current list of rising chunks.
+    /// How many candidates of the current promotion list (`found.rising`) have been rejected.
     rejected: usize,
-    /// The trials of all volumes together.
+    /// The combined results of all volumes' trials of whether promoting on a miss pays off.
     payback: Payback,
     drain_only: bool,
     is_deferring: bool,
@@ -293,7 +293,7 @@ impl ShardTiering {
                     at
                 }
             };
-            // A new primary must not wait for the next survey.
+            // Set the role now, so that a new primary need not wait for the next survey.
             records.1 = Role::Serving;
             let heat = &mut records.0[at];
             heat.record(now, access.is_read, seen.is_sequential);
@@ -327,7 +327,7 @@ impl ShardTiering {
             heat.set(AHEAD, true);
             self.enqueue(id, Claim::Recency);
         }
-        // A chunk that a scan has passed makes room for the next one.
+        // A chunk that a sequential scan has finished reading is evicted first, unless it is reused.
         if let Some(id) = seen.passed.and_then(id)
             && let Some(heat) = self.table.get_mut(id)
         {
@@ -339,7 +339,7 @@ impl ShardTiering {
         }
     }
 
-    /// Reacts to a read of a destaged chunk, and returns its source.
+    /// Handles a read of a destaged chunk, and returns whether the chunk or its cached pieces serve the read.
     fn read(
         &mut self,
         time: Duration,
@@ -422,7 +422,7 @@ impl ShardTiering {
         self.queue.push_back((id, claim));
     }
 
-    /// Adds a chunk on the fastest tier to the victims between surveys.
+    /// Adds a chunk on the fastest tier to the eviction candidates, without waiting for the next survey.
     fn list_victim(&mut self, id: ChunkId, first: bool) {
         let has_quota = self.volumes.get(&id.segment.0).and_then(Volume::quota_room).is_some();
         let quota = has_quota.then_some(Pool::Quota(id.segment.0));
@@ -538,7 +538,7 @@ impl ShardTiering {
         Some([&[FORMAT_WITH_HISTORY][..], &history, &records].concat())
     }
 
-    /// Merges the result of [`export`](Self::export), in any form.
+    /// Merges the result of [`export`](Self::export) or of one of its variants that include read history.
     pub fn import(
         &mut self,
         segment: SegmentKey,

@@ -17,7 +17,7 @@ use crate::tiering::{
 
 /// A waiting promotion is dropped after this time.
 pub(super) const QUEUE_SECONDS: f32 = 5.0;
-/// Listed victims that are scored again for each eviction.
+/// Number of eviction candidates that are scored again for each eviction.
 const VICTIMS_COMPARED: usize = 16;
 /// Candidates that one call of [`ShardTiering::choose_move`] may reject.
 const ATTEMPTS: usize = 32;
@@ -50,7 +50,7 @@ impl ShardTiering {
                 let is_fresh = self.table.get(id).is_some_and(is_fresh);
                 is_fresh.then(|| self.promote(id, self.tiers.fastest(), claim, now)).flatten()
             } else if !self.guesses.is_empty() {
-                // A promotion by class would take the device from the waiting guesses.
+                // While guesses wait, start no promotion by class, because it would keep the device busy and delay them.
                 may_guess.then(|| self.next_guess(now))?
             } else if self.warming == 0 && self.waits.is_busy(time) {
                 // No reader has asked for the remaining promotions, so they wait for a pause.
@@ -173,7 +173,7 @@ impl ShardTiering {
         let is_more_frequent = is_clearly_more_frequent(ours.frequency(new, now), bar, ours.weight);
         let is_protected = old.is_read() && theirs.protects(old, now);
         let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
-        // A slow reader that stays on a chunk may take a slot. Its scan then recycles that slot.
+        // A one-off read may not evict a protected chunk. A slow scan that reads a chunk often may, and later reuses that slot.
         let is_one_off = !new.is_reused(now) && new.accesses(now) < FREQUENT_ACCESSES;
         let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
         Some(match claim {
@@ -185,7 +185,7 @@ impl ShardTiering {
         })
     }
 
-    /// The listed chunk of a pool with the lowest priority.
+    /// The eviction candidate with the lowest priority in `pool`.
     fn victim(&mut self, pool: Pool, now: Ticks) -> Option<ChunkId> {
         let tier = if let Pool::Tier(tier) = pool { tier } else { self.tiers.fastest() };
         let ranking = self.ranking();
@@ -204,7 +204,7 @@ impl ShardTiering {
             }
         }
         scored.sort_by(|a, b| a.0.total_cmp(&b.0));
-        // The best of them goes to the back, so that chunks that have become hot cannot block the list.
+        // The candidate with the highest priority goes to the back, so that chunks that have become hot cannot block the list.
         if scored.len() == VICTIMS_COMPARED {
             victims.extend(scored.pop().map(|(_, id)| id));
         }
@@ -226,7 +226,8 @@ impl ShardTiering {
     }
 
     pub(super) fn ranking(&self) -> Ranking {
-        // The shadows know nothing of guesses. By frequency, each guess would evict the chunk that its reader has just reached.
+        // The simulated LRU and LFU tiers ignore guesses, so also rank by recency while guesses are frequent. Ranked by
+        // frequency, each guess would evict the chunk that its reader has just reached.
         let by_recency = self.shadows.recency_leads || self.predictor.leads();
         Ranking { by_recency, delay_seconds: self.delay.as_secs_f32() }
     }

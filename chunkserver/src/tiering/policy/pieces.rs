@@ -1,7 +1,8 @@
 //! Connects the [pieces](crate::tiering::pieces) to the policy for chunks.
 //!
-//! A driver with pieces records requests with [`ShardTiering::access_routed`], and counts the slots of pieces as spare in
-//! [`ShardTiering::set_rooms`]. After each request, move and load, it frees the pieces that the policy has dropped.
+//! A caller that enables pieces records requests with [`ShardTiering::access_routed`], and counts the slots of pieces as
+//! spare in [`ShardTiering::set_rooms`]. After each request, move and load, it frees the pieces that the policy has
+//! dropped.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -76,7 +77,7 @@ impl ShardTiering {
         self.is_flash_scarce() && self.volumes.get(&id.segment.0).is_some_and(allows_pieces)
     }
 
-    /// Must follow a change of the rooms.
+    /// Call this after the free space of the tiers has changed.
     pub(super) fn update_piece_room(&mut self, can_demote: bool) {
         let fastest = self.tiers.fastest();
         let has_flash = !self.drain_only && fastest < self.tiers.slowest();
@@ -102,7 +103,7 @@ impl ShardTiering {
         self.pieces.as_ref().map_or(0, |pieces| pieces.room())
     }
 
-    /// Must follow a change of the rules.
+    /// Drops the pieces of volumes whose rule does not allow pieces. Call this after the rules have changed.
     pub(super) fn drop_forbidden_pieces(&mut self) {
         let Some(pieces) = &mut self.pieces else { return };
         for (&id, _) in self.volumes.iter().filter(|(_, volume)| !allows_pieces(volume)) {
@@ -124,7 +125,7 @@ impl ShardTiering {
 
     /// Merges the part of an export that concerns pieces, and returns the rest.
     pub(super) fn import_pieces<'a>(&mut self, segment: SegmentKey, bytes: &'a [u8]) -> &'a [u8] {
-        // A server without pieces must still skip their history.
+        // A server without pieces must still parse the pieces' read history, to find where the rest starts.
         let mut unused = Predictor::default();
         let predictor = match &mut self.pieces {
             Some(pieces) => {
@@ -202,7 +203,7 @@ impl ShardTiering {
         pieces.map_or(0, |pieces| pieces.slots())
     }
 
-    /// The chunk of the first pieces that wait to be loaded ahead of their reader.
+    /// The chunk whose pieces are next in line to be prefetched.
     pub(crate) fn next_loaded_chunk(&self) -> Option<ChunkId> {
         self.pieces.as_ref()?.next_loaded_chunk()
     }
@@ -213,7 +214,7 @@ impl ShardTiering {
         self.pieces.as_mut()?.next_load(time, &is_loadable)
     }
 
-    /// Records that a piece of a fill or a load can serve reads. The piece must not have been dropped meanwhile.
+    /// Records that a piece has been read from the slow device and can now serve reads. It must not have been dropped meanwhile.
     pub(crate) fn loaded(&mut self, id: PieceId) {
         if let Some(pieces) = &mut self.pieces {
             pieces.loaded(id);

@@ -54,7 +54,7 @@ pub(super) struct Production<'a> {
     capacity: u64,
     /// Promotions in flight, with the times at which they end and began.
     moving: VecDeque<(Duration, Duration, Move)>,
-    /// The time at which the disk ends the latest guess. As in a shard, the next one waits for that.
+    /// The time at which the disk finishes the latest guessed promotion. As in a shard, the next guess waits until then.
     guessed_until: Duration,
     tick_due: Duration,
     fit_due: Duration,

@@ -57,8 +57,8 @@ impl Delegation {
 }
 
 impl Authority {
-    /// Signs the root of an earlier release again, with the same name, key and expiry, so that it permits an
-    /// intermediate CA. Returns whether that was necessary.
+    /// Re-signs a root certificate that an earlier release created, with the same name, key and expiry, so that it permits
+    /// an intermediate CA. Returns whether that was necessary.
     pub fn permit_delegation(&mut self) -> Result<bool, Failure> {
         let root = &self.chain[0];
         let name = root.name.strip_prefix("CN=").filter(|name| name.starts_with(CA_NAME));
@@ -74,7 +74,8 @@ impl Authority {
         let key = SubjectPublicKeyInfo::from_der(root.x509().public_key().raw)
             .map_err(anyhow::Error::from)?;
         let permissive = self.signer.certificate(&parameters, &key)?;
-        // QEMU and libnbd use the last certificate with the right name. The old one stays, because join tokens pin it.
+        // Append the new root, because QEMU and libnbd use the last certificate with a matching name. The old root stays,
+        // because join tokens pin it.
         self.trusted.push(permissive.clone());
         self.chain[0] = permissive;
         write(&self.directory.join(CA_FILE), &self.trusted_pem(), PUBLIC)?;

@@ -117,7 +117,7 @@ fn meta(args: &Options) -> Result<SocketAddr, Failure> {
     if !config_path(daemon).exists() {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
         server_address(listen, SERVERS_MAX - 1, 1)?;
-        // A saved address cannot be changed.
+        // Check the address before saving it, because it cannot be changed later.
         check_plaintext(&[listen])?;
         check_free(listen, "--listen")?;
         let file = MetaFile {

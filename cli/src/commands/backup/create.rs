@@ -16,7 +16,7 @@ use crate::{
     failure::{Code, Failure},
 };
 
-/// How far a follower's log index is assumed to lag at most. A restore of the metadata skips far more.
+/// Maximum assumed lag of a follower's log index. A metadata restore advances the index by far more than this.
 const FOLLOWER_LAG_MAX: u64 = 1 << 24;
 
 #[derive(Debug, clap::Args)]
@@ -80,7 +80,7 @@ pub(in crate::commands) async fn copy_all(
     copy_and_record(cluster, lock, sources, mode, watch, async |_| Ok(())).await
 }
 
-/// Like [`copy_all`], but then calls `record` for each backup while the snapshots still have their readers.
+/// Like [`copy_all`], but then calls `record` for each backup while the snapshots are still open for reading.
 pub(in crate::commands) async fn copy_and_record(
     cluster: &Cluster,
     lock: &Lock<'_>,
@@ -151,7 +151,8 @@ async fn key_slots(
     volume: &rpc::Volume,
 ) -> Result<Option<rpc::KeySlots>, Failure> {
     let request = rpc::GetVolumeRequest { name: volume.name.clone() };
-    // `volume` predates the snapshot, and a standby's first commit may have marked the volume since.
+    // Fetch the volume again: `volume` was read before the snapshot, and a standby's first commit may have marked it as
+    // encrypted since.
     let now = cluster.get_volume(request.clone()).await?;
     let row = if now.master_id.is_empty() { None } else { Some(cluster.get_keys(request).await?) };
     if now.id != volume.id || row.as_ref().is_some_and(|row| row.volume != volume.id) {

@@ -63,7 +63,8 @@ impl Publisher<'_> {
         self.send_all(&lists).map_err(|error| error.failure)
     }
 
-    /// Publishes the lists of a CA directory. Those of other CAs may be left out, since they may have been retired.
+    /// Publishes the revocation lists of a CA directory. The cluster may ignore the lists of other CAs, which may have been
+    /// retired.
     pub(super) fn authority(&self, directory: &Path) -> Result<Publication, Failure> {
         self.send_authority(directory).map_err(|error| error.failure)
     }
@@ -81,7 +82,8 @@ impl Publisher<'_> {
         Ok(Publication { revoked: second.revoked, added: first.added + second.added })
     }
 
-    /// Publishes a CA's new list. Without an admin's certificate, it fails at once, because the CA may be offline.
+    /// Publishes a CA's new revocation list. Fails at once without an admin's certificate, because the CA's machine may be
+    /// offline.
     pub(super) fn after_revoking(&self, directory: &Path) -> Result<(), Unpublished> {
         if !is_admin()? {
             let message = "publishing needs an admin's certificate in --tls-dir; an offline CA needs --no-publish";

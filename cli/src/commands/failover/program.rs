@@ -130,7 +130,7 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
             _ => file.volumes.push(name),
         }
     }
-    // Zero would select the default instead of being refused.
+    // Send at least 1 ms, because the leader would treat 0 as the default instead of refusing it.
     let ms = |span: Option<Span>| {
         span.map_or(0, |span| span.0.as_millis().clamp(1, u64::MAX.into()) as u64)
     };

@@ -24,7 +24,7 @@ pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::Findin
     findings.groups()
 }
 
-/// The other meta nodes refuse a removed host, so it cannot judge them.
+/// Reports only that this host was removed. It cannot check the meta nodes, because they refuse its connections.
 pub(super) fn on_removed_host(removal: Failure) -> Vec<rpc::FindingGroup> {
     let message = format!("{}; {}", removal.message, removal.hint.unwrap_or_default());
     let mut findings = Findings::default();

@@ -17,7 +17,7 @@ use crate::{
     target,
 };
 
-/// Rows per code in a table. The other formats have all that the leader lists.
+/// Maximum table rows per finding code. The other output formats show every finding that the leader lists.
 const TABLE_ROWS_MAX: usize = 20;
 
 /// A problem, or a count of the problems of one code that are not listed.

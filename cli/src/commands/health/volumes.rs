@@ -93,7 +93,7 @@ impl fmt::Display for StandbyStatus {
     }
 }
 
-/// The health of one volume, or with an empty name of all, by id.
+/// The health of the named volume, or of all volumes if `name` is empty, keyed by volume id.
 async fn fetch(context: &Context, name: &str) -> Result<BTreeMap<u64, rpc::VolumeHealth>, Failure> {
     let request = rpc::ListVolumeHealthRequest { volume: name.to_owned() };
     let volumes = context.cluster.list_volume_health(request).await?.volumes;
@@ -167,7 +167,7 @@ impl Item for View<'_> {
     }
 }
 
-/// A row with a further column, for a list that has an encrypted volume.
+/// A row with an extra column for encryption, used if any listed volume is encrypted.
 #[derive(Serialize)]
 struct Marked<'a>(View<'a>);
 

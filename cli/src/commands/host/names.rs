@@ -164,7 +164,8 @@ impl HostNames {
         self.0.former.values().any(|host| host == name)
     }
 
-    /// Returns the hosts of the ids in `texts`. Only a table gets annotated texts, because programs compare those in JSON.
+    /// Returns the hosts of the ids in `texts`. For table output, also adds the host names to `texts`. Other formats keep
+    /// the original texts, because programs compare them.
     pub(crate) fn present<'a>(
         &self,
         format: Format,
@@ -191,8 +192,8 @@ impl HostNames {
         annotated + &text[copied..]
     }
 
-    /// The end of the first mention of each id or of one of its devices, with the host. Text in double quotes is a name
-    /// and text in backticks is a command, so both are skipped.
+    /// For the first mention of each id, or of one of that server's devices, returns the offset at which the mention ends,
+    /// and the host. Text in double quotes is a name and text in backticks is a command, so both are skipped.
     fn mentions(&self, text: &str) -> Vec<(usize, &str)> {
         const SEPARATORS: [char; 7] = [' ', ',', ';', '(', ')', '"', '`'];
         let mut found = Vec::new();

@@ -92,7 +92,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let (image_bytes, allocated_bytes, source) = if format == Format::Raw {
         match input.size_bytes() {
             Some(bytes) => args.length.check_implied(path, bytes, implied_bytes)?,
-            // A decompressor fails if its input ends early.
+            // No length check is needed, because the decompressor fails if its input ends early.
             None if was_packed => {}
             None => args.length.admit_raw_pipe(path)?,
         }
@@ -160,7 +160,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         Box::pin(context.cluster.import_volume_with(request, encryption, data_bytes, fill)).await;
     let mut imported = imported.map_err(|error| explain(error, &args.name, data_bytes))?;
     new_volume::check_named(&imported, &args.name)?;
-    // The reply precedes the end of the job's own attachment.
+    // The reply still lists the import job's own attachment, which is about to end.
     imported.attachments.clear();
     volume::show(context, &imported)
 }
@@ -252,7 +252,7 @@ async fn await_room(
     bytes: u64,
     recent: &mut VecDeque<(Instant, u64)>,
 ) -> Result<(), Failure> {
-    // However long it has taken, the previous batch may still be in flight or in the journals.
+    // Always count the previous batch, whatever its age, because it may still be in flight or in the journals.
     let previous = recent.pop_back().map_or(0, |(_, bytes)| bytes);
     recent.retain(|(at, _)| at.elapsed() < REPORT_LAG);
     let uncounted: u64 = recent.iter().map(|(_, bytes)| bytes).sum();

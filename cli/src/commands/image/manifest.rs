@@ -37,7 +37,7 @@ impl Entry {
         Some(Self { name: name.into(), algorithm, digest })
     }
 
-    /// An archive may store its members below a directory, which the manifest omits.
+    /// Whether this entry describes `member`. Compares only file names, because the manifest omits the archive's directories.
     fn names(&self, member: &Path) -> bool {
         member.file_name() == self.name.file_name()
     }

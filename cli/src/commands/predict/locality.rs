@@ -25,8 +25,8 @@ pub(crate) struct LocalityView {
 }
 
 impl LocalityView {
-    /// Returns `None` for a volume that is not in use. A refusal is no error either: a program's certificate may not
-    /// ask the planner.
+    /// Returns `None` if the volume is not in use or the request fails. A refusal is expected with a program's certificate,
+    /// which is not allowed to query the planner.
     pub(crate) async fn fetch(context: &Context, volume: &str) -> Option<Self> {
         let request = rpc::GetVolumeRequest { name: volume.to_owned() };
         let found = context.cluster.get_locality(request).await.ok()?;

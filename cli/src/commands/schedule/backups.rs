@@ -28,7 +28,7 @@ use crate::{
     units::Span,
 };
 
-/// The time that another process has to attach its new snapshot.
+/// How long to wait for another process to attach a snapshot that it has just created.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// A volume with the schedule's snapshots of it, oldest first.
@@ -61,9 +61,10 @@ impl Member {
         else {
             return GRACE.checked_sub(age);
         };
-        // A snapshot is taken a little after its task has started, which must not stretch the interval.
+        // A snapshot is slightly newer than the start of its task. Ignore a short remainder, so that this lag does not
+        // stretch the interval.
         let remaining = every.checked_sub(age).filter(|&remaining| remaining > every / 10)?;
-        // A copy of the repository has the same id, and on another host perhaps the same path.
+        // Check that this repository has the backup. The record may be of a copy on another host, with the same id and path.
         repository.has_backup(&last.id).await.ok()?.then_some(remaining)
     }
 
@@ -77,7 +78,7 @@ impl Member {
     }
 }
 
-/// See `Open::tool`.
+/// The name of the tool that holds an attachment, such as `backup`. See `Open::tool`.
 pub(super) fn tool_of(attachment: &rpc::Attachment) -> &str {
     attachment.instance.trim_start_matches("tidewater:")
 }
@@ -125,8 +126,8 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
         .await;
 }
 
-/// Lists the volumes under the prefixes, and learns from them which repository the location must have. Also returns
-/// the leader's time.
+/// Lists the volumes under the schedule's prefixes, and returns them with the leader's time. Their backup records also tell
+/// the destination which repository to expect at its location.
 pub(super) async fn covered(
     schedule: &Schedule,
 ) -> Result<(Vec<rpc::VolumeProtection>, u64), Failure> {
@@ -141,8 +142,8 @@ pub(super) async fn covered(
     Ok((volumes, now_ms))
 }
 
-/// Returns the volumes to back up, whose interval it states, and the standbys. Only the first search lengthens an
-/// interval, so the shortest one among the running schedules prevails.
+/// Returns the volumes to back up and the standbys, and reports the expected backup interval to the cluster. Only a
+/// schedule's first search may lengthen an interval, so the shortest interval among the running schedules prevails.
 async fn select(
     schedule: &Schedule,
     volumes: Vec<rpc::VolumeProtection>,
@@ -198,11 +199,11 @@ async fn select(
     (intervals.into_keys().collect(), standbys)
 }
 
-/// The start of the names of the schedule's snapshots, and that of release 0.2.0, which ignores the S3 server.
+/// The name prefix of the schedule's snapshots, and the prefix that release 0.2.0 used, which omits the S3 server from its hash.
 fn stems(schedule: &Schedule) -> [String; 2] {
     let destination = schedule.destination.borrow();
     let address = destination.address.as_str();
-    // The bare path is the stem of the first host's snapshots, which a further host must not inherit.
+    // The prefix derived from the bare path belongs to the first host's snapshots, so other hosts must not use it.
     let former = if destination.has_host() {
         address
     } else {
@@ -212,7 +213,7 @@ fn stems(schedule: &Schedule) -> [String; 2] {
         .map(|text| format!("backup-{}-", &blake3::hash(text.as_bytes()).to_hex()[..8]))
 }
 
-/// Deletes the base of a demoted volume, which would otherwise grow with every update.
+/// Deletes the schedule's snapshots of a volume that has become a standby. They would otherwise grow with every update.
 async fn release(schedule: &Schedule, name: &str) -> Result<(), Failure> {
     let request = rpc::ListSnapshotsRequest { volume: name.to_owned() };
     let stems = stems(schedule);
@@ -238,12 +239,12 @@ async fn back_up(
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);
     }
-    // A group is due when any member is, and `None` is the least.
+    // A group is due when any member is due. A due member yields `None`, which `min` orders first.
     let delays = members.iter().map(|member| member.postponement(&repository, pace.every));
     if let Some(delay) = join_all(delays).await.into_iter().min().flatten() {
         return Ok(delay);
     }
-    // Killed runs leave snapshots behind. The oldest is a base, and the newest may be a better one.
+    // Delete the snapshots that killed runs have left. Keep the oldest as the base, and the newest, which may be a better base.
     for member in &members {
         let mut between = member.unused(&member.snapshots);
         between.next_back();
@@ -316,7 +317,7 @@ async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, F
     Ok(members)
 }
 
-/// A snapshot that remains is deleted with a later backup.
+/// Deletes snapshots. A failure is only logged, because a later backup deletes the leftovers.
 async fn delete(cluster: &Cluster, snapshots: impl Iterator<Item = &rpc::Snapshot>) {
     for snapshot in snapshots {
         let rpc::Snapshot { volume, name, .. } = snapshot;
