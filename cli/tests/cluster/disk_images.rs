@@ -295,6 +295,8 @@ fn damaged_circular_ambiguous_and_busy_images_are_refused() {
         site.assert_refused(&format!("volume import {file} v --follow-backing"), 2, reason);
     }
     site.shell.run(NO_VOLUMES);
+    site.shell.run("tidewater volume create empty --size 1MiB --replicas 1");
+    site.assert_refused("volume export empty disk.raw --overwrite", 4, "in use by a QEMU process");
 }
 
 #[test]
@@ -441,10 +443,11 @@ fn a_mounted_device_is_refused_by_name_and_as_standard_input() {
     site.shell.run("mkfs.ext4 -q ext4.raw 8M; losetup --find --show ext4.raw >device");
     let _device = LoopDevice(&site.shell);
     site.shell.run("mkdir m; mount $(cat device) m");
-    for source in ["$(cat device)", "- <$(cat device)"] {
+    for source in ["$(cat device)", "- <$(cat device)", "ext4.raw"] {
         site.assert_refused(&format!("volume import {source} v"), 2, "in use");
     }
     site.shell.run("umount m; tidewater volume import - v <$(cat device)");
+    site.assert_refused("volume export v ext4.raw --overwrite", 4, "in use by the loop device");
 }
 
 /// A loop device stands in for each source, and shell functions for the other products' commands.

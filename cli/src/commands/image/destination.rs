@@ -13,7 +13,7 @@ use std::{
 use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::{Builder, TempPath};
 
-use super::{descriptor_path, raw::Layout};
+use super::{descriptor_path, raw::Layout, users::find_writer};
 
 pub(super) const STDOUT: &str = "/dev/stdout";
 const PARTIAL_PREFIX: &str = "tidewater-partial-";
@@ -66,6 +66,12 @@ impl Destination {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
         if existing.is_file() {
+            // The writer would continue on the replaced file, and its data would be lost when it closes that file.
+            if let Some(writer) = find_writer(&File::open(path)?) {
+                let message =
+                    format!("it is in use by {writer}; stop that user, or choose another name");
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
+            }
             return Self::staged(fs::canonicalize(path)?, true);
         }
         // `O_EXCL` fails if the device is mounted.

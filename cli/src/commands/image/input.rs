@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{self, IsTerminal as _, Read, Seek as _, SeekFrom},
     os::{
-        fd::{AsFd as _, AsRawFd as _},
+        fd::AsFd as _,
         unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
     },
     path::Path,
@@ -15,13 +15,11 @@ use super::{
     file_failure,
     format::{HEAD_BYTES, TAIL_BYTES},
     unsuitable,
+    users::find_writer,
 };
 use crate::failure::Failure;
 
 pub(super) const STDIN: &str = "/dev/stdin";
-/// QEMU locks these bytes of an image to state that it writes to the image, and that no other process may.
-const WRITES: i64 = 101;
-const FORBIDS_WRITES: i64 = 201;
 
 /// The bytes of an image that follow its head.
 pub(super) enum Source {
@@ -96,8 +94,10 @@ impl Input {
         let version = version_of(&file).map_err(unreadable)?;
         let guard = Guard { file: file.try_clone().map_err(unreadable)?, version };
         let input = Self::of_file(file).map_err(unreadable)?;
-        if matches!(input.source, Source::File { .. }) && !exclude_writers(&guard.file) {
-            return Err(in_use("a QEMU process that may write to it"));
+        if matches!(input.source, Source::File { .. })
+            && let Some(writer) = find_writer(&guard.file)
+        {
+            return Err(in_use(&writer));
         }
         Ok((input, guard))
     }
@@ -160,20 +160,4 @@ impl Input {
     pub(super) fn is_device(&self) -> bool {
         matches!(self.source, Source::File { is_regular: false, .. })
     }
-}
-
-/// Follows QEMU's locking protocol as a reader. Returns false if a writer has the image, and true if the file system
-/// has no locks.
-#[allow(unsafe_code, reason = "rustix has no locks of byte ranges")]
-fn exclude_writers(file: &File) -> bool {
-    let call = |command, kind: libc::c_int, byte| {
-        let l_type = kind as libc::c_short;
-        let l_whence = libc::SEEK_SET as libc::c_short;
-        let mut lock = libc::flock { l_type, l_whence, l_start: byte, l_len: 1, l_pid: 0 };
-        // SAFETY: the descriptor is open, and both commands take a pointer to a valid `flock`.
-        let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
-        (result == 0).then_some(libc::c_int::from(lock.l_type))
-    };
-    call(libc::F_OFD_SETLK, libc::F_RDLCK, FORBIDS_WRITES);
-    call(libc::F_OFD_GETLK, libc::F_WRLCK, WRITES).is_none_or(|found| found == libc::F_UNLCK)
 }

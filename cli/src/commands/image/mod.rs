@@ -13,6 +13,7 @@ mod qcow2;
 mod qemu;
 mod raw;
 mod unpack;
+mod users;
 
 use std::{
     fmt::Display,

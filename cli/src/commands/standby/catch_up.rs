@@ -89,11 +89,11 @@ impl Comparison {
         scope: &Scope,
         recorded: &[rpc::StandbyProblem],
     ) -> Result<UpdatePlan, Failure> {
-        let UpdatePlan { mut updates, mut problems, waiting } =
+        let UpdatePlan { mut updates, mut problems, doubtful } =
             plan(cluster, &self.repository, &mut self.catalog, scope).await?;
         let standbys = cluster.list_standbys("").await?;
         for own in &mut problems {
-            if own.kind() == Kind::Other && waiting.contains(&own.volume) {
+            if own.kind() == Kind::Other && doubtful.contains(&own.volume) {
                 own.set_kind(Kind::Superseded);
             }
         }
@@ -118,7 +118,7 @@ impl Comparison {
             let is_blocked = update.members.iter().any(|member| blocked.contains(&member.name));
             !update.members.is_empty() && !is_blocked
         });
-        Ok(UpdatePlan { updates, problems, waiting })
+        Ok(UpdatePlan { updates, problems, doubtful })
     }
 
     /// An unreadable manifest does not show its volume, but its id begins with the time of its creation.

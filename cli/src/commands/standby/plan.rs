@@ -49,8 +49,9 @@ pub(crate) struct UpdatePlan {
     pub(crate) updates: Vec<Update>,
     /// Why volumes in the scope will not reach their newest backup.
     pub(crate) problems: Vec<rpc::StandbyProblem>,
-    /// The standbys whose problem is that their group keeps them from a newer backup.
-    pub(crate) waiting: BTreeSet<String>,
+    /// The standbys that may be outdated although no update is planned: their group keeps them from a newer backup, or
+    /// the repository has no backup of their source, and so may be the wrong one.
+    pub(crate) doubtful: BTreeSet<String>,
 }
 
 pub(crate) fn problem(volume: &str, kind: Kind, message: String) -> rpc::StandbyProblem {
@@ -315,7 +316,7 @@ impl<'a> Planner<'a> {
         let targets = self.sources.targets(&positions, self.scope.ungroup);
         let planned: BTreeSet<_> =
             targets.batches.iter().flatten().map(|b| b.source_key()).collect();
-        let mut waiting = BTreeSet::new();
+        let mut doubtful = BTreeSet::new();
         for (key, Follower { name, .. }) in self.followers.iter().filter(|(_, f)| f.is_in_scope) {
             let has_backup = positions[key].as_ref().is_some_and(|held| held.snapshot_id != 0);
             if let Some(other) = targets.waiting.get(key) {
@@ -326,7 +327,9 @@ impl<'a> Planner<'a> {
                 );
                 let kind = if has_backup { Kind::Other } else { Kind::Missing };
                 self.problems.push(problem(name, kind, message));
-                waiting.insert(name.clone());
+                doubtful.insert(name.clone());
+            } else if has_backup && self.sources.newest(*key).is_none() {
+                doubtful.insert(name.clone());
             } else if !has_backup && !planned.contains(key) {
                 let message = format!("{name:?} has no backup in a complete group");
                 self.problems.push(problem(name, Kind::Missing, message));
@@ -341,7 +344,7 @@ impl<'a> Planner<'a> {
                 });
             }
         }
-        UpdatePlan { updates, problems: self.problems, waiting }
+        UpdatePlan { updates, problems: self.problems, doubtful }
     }
 
     fn member(&self, backup: &'a Backup, batch: &BTreeSet<SourceKey<'a>>) -> Member {

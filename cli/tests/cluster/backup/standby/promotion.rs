@@ -22,6 +22,14 @@ fn a_promotion_applies_a_newer_backup_or_is_refused() {
     b.assert_refuses(PROMOTE, 4, "may lack a newer backup");
     a.shell.run(&format!("mv intact {manifest}"));
     b.assert_refuses(&format!("{PROMOTE} --key-file /dev/null"), 2, "--repo=");
+    a.json("volume create unrelated --size 1MiB --replicas 1", 0);
+    a.json("backup create unrelated --repo other", 0);
+    let other = a.cluster.directory().join("other");
+    b.assert_refuses(
+        &format!("{PROMOTE} --repo {}", other.display()),
+        4,
+        "has no backups in this repository",
+    );
     b.assert_read_only();
     b.assert_holds(&held);
 
