@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde::Serialize;
 use tidewater_base::process::runtime;
-use tidewater_ca::{Authority, Certificate, Selection};
-use tidewater_proto::rpc;
+use tidewater_ca::{Authority, Certificate, Selection, read_lists};
+use tidewater_proto::{rpc, tls};
 
 use super::{
     online,
@@ -41,6 +41,9 @@ pub(super) fn confirm_revocation(
         return Ok(());
     }
     let mut lines = Vec::new();
+    if selects_caller(selection)? {
+        lines.push("your own access, because this command uses that certificate".to_owned());
+    }
     match fetch(publisher, online::revocation(selection)?) {
         Ok(reply) => {
             lines.extend(running(&reply.holders));
@@ -60,6 +63,22 @@ pub(super) fn confirm_revocation(
         eprintln!("{effect}");
     }
     confirm(&format!("{effect}\nRevoke, which cannot be undone?"), yes)
+}
+
+fn selects_caller(selection: &Selection) -> Result<bool, Failure> {
+    let Some(own) = tls::current()? else { return Ok(false) };
+    let chain = own.chain();
+    Ok(match selection {
+        Selection::Name(name) => own.identity().name == *name,
+        Selection::Serial(serial) => chain.iter().any(|link| link.serial == *serial),
+        Selection::File(path) => {
+            let lists = read_lists(path)?;
+            lists
+                .authorities()
+                .first()
+                .is_some_and(|first| chain.iter().any(|link| link.der == first.der))
+        }
+    })
 }
 
 fn running(holders: &[rpc::CertificateHolder]) -> Vec<String> {

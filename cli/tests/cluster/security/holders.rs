@@ -29,6 +29,7 @@ fn revoking_a_certificate_in_use_needs_confirmation() {
     let process = format!("gateway program:pg, pid {}", site.pid("gateway"));
     let ca = format!("--ca {}", site.path("ca").display());
     assert_asks(&site, &format!("pg {ca}"), &process);
+    assert_asks(&site, &format!("alice {ca}"), "your own access");
     assert_asks(&site, &format!("c1 {ca}"), "any meta node or chunkserver");
 
     site.shell.run(&format!(
