@@ -386,7 +386,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Entries above the destaged point, oldest first.
+    /// The entries that the log retains, oldest first.
     pub fn entries(&self) -> impl Iterator<Item = &Entry<P>> {
         self.log.entries.above(self.log.entries.start().sequence)
     }

@@ -1,4 +1,4 @@
-//! The mark on a [`Room`] by which a server states that it is far from full. Needs feature level 5.
+//! The mark on a [`Room`] by which a server states that it is far from full.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::peer::Room;

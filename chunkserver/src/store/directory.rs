@@ -366,7 +366,7 @@ impl Store {
         &self.devices
     }
 
-    /// Devices that have not failed.
+    /// Devices that have neither failed nor been paused.
     pub(crate) fn in_service(&self) -> impl Iterator<Item = &Device> {
         self.devices.iter().filter(|device| device.is_in_service())
     }

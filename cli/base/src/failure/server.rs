@@ -158,7 +158,12 @@ impl From<StoreError> for Failure {
                 "check that the right disk is mounted and healthy; otherwise replace this node using a new id \
                  and an empty directory",
             ),
-            StoreError::Malformed { .. } | StoreError::Rotten(_) | StoreError::Db(_) => (
+            StoreError::Db(_) => (
+                Code::Other,
+                "check that the disk is healthy and has free space, and start the node again; only if the database is \
+                 corrupt, replace this node using a new id and an empty directory",
+            ),
+            StoreError::Malformed { .. } | StoreError::Rotten(_) => (
                 Code::Other,
                 "check the disk, then replace this node using a new id and an empty directory",
             ),

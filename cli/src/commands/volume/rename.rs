@@ -38,7 +38,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
     match cluster.rename_volume(rpc::RenameVolumeRequest { name, to, volume_id, force }).await {
         Err(error) if error.reason == Reason::HarmfulRename => Err(Failure::from(error).hint(
-            "first stop any holder, and cover the new name, as with `tidewater policy add`; --force renames the volume regardless",
+            "first stop any holder, and let the policy or backup schedule cover the new name; --force renames the volume regardless",
         )),
         renamed => super::show(context, &renamed?),
     }

@@ -167,7 +167,7 @@ pub struct Cluster {
     pub volumes: Vec<Volume>,
 }
 
-/// The limits of one planning round. They are integers, so no model output affects them.
+/// The limits of one planning round. No model output affects them.
 #[derive(Clone, Debug)]
 pub struct RoundLimits {
     /// The measured rate of copying and verifying.
