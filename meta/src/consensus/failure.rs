@@ -28,7 +28,8 @@ pub(crate) enum Failure {
     NoMajority,
     #[error(
         "this meta node is far behind the chunkserver, so the metadata has been restored from a backup since it last ran; \
-         stop the old meta nodes, or restore the metadata again if they are the only ones"
+         stop the old meta nodes, or restore the metadata again if they are the only ones; if a restore ran with a wrong \
+         clock, delete revision.json in the chunkserver's directory, and restart it"
     )]
     Superseded,
     #[error("raft: {0}")]

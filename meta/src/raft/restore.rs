@@ -136,10 +136,20 @@ fn describe(state: &ClusterState) -> Option<Restored> {
     })
 }
 
+/// The log index at which a restored cluster starts, given the backup's index and the [clock's](numbers_from).
+///
+/// Chunkservers refuse metadata that is far behind an index that they have seen. A later restore must therefore never
+/// start lower, so the index runs ahead of the clock only if the clock has been set back.
+fn restored_index(last: u64, from: u64) -> u64 {
+    let is_of_this_second = last >> NUMBERS_PER_SECOND == from >> NUMBERS_PER_SECOND;
+    let from = if is_of_this_second { from + (1 << NUMBERS_PER_SECOND) } else { from };
+    beyond(last, ENTRIES_SKIPPED, from)
+}
+
 /// Writes the Raft metadata for a single-node group with a fully purged log.
 fn put_raft(store: &Store, batch: &mut WriteBatch, config: &MetaConfig, last: LogId, from: u64) {
     let term = last.committed_leader_id().term;
-    let index = beyond(last.index, ENTRIES_SKIPPED, from);
+    let index = restored_index(last.index, from);
     let applied = LogId::new(*last.committed_leader_id(), index);
     let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
     let nodes = BTreeMap::from([(config.node, BasicNode { addr: address })]);
@@ -149,4 +159,18 @@ fn put_raft(store: &Store, batch: &mut WriteBatch, config: &MetaConfig, last: Lo
     store.put_meta(batch, machine::KEY_MEMBERSHIP, &StoredMembership::new(Some(applied), group));
     store.put_meta(batch, log::KEY_PURGED, &applied);
     store.put_meta(batch, log::KEY_VOTE, &Vote::new(term, config.node));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_restore_of_a_fresh_backup_never_starts_lower() {
+        let written_ms = 1_800_000_000_100;
+        let last = numbers_from(written_ms) + 7;
+        let indices = [0, 500, 1_000, 2_000, 86_400_000]
+            .map(|delay_ms| restored_index(last, numbers_from(written_ms + delay_ms)));
+        assert!(indices[0] > last && indices.is_sorted(), "{indices:?}");
+    }
 }
