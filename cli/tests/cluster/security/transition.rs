@@ -41,6 +41,8 @@ fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
     }
     site.await_findings(who, &[]);
     site.run_as(PLAINTEXT, "volume list").expect_code(1);
+    // The gateway gives the volume to one client at a time.
+    drop(nbd);
     written.resize(1 << 20, 0);
     std::fs::write(site.path("image"), written).expect("writable");
     site.shell.run(&format!(
