@@ -91,6 +91,8 @@ pub(crate) struct Server {
     /// The host is without power.
     powered_off: bool,
     paused_until: Micros,
+    /// When the last event that a pause has deferred is due. Ending the pause early does not advance those events.
+    pub(crate) deferred_until: Micros,
     /// When the last leases that the previous process granted to clients end.
     leases_end: Micros,
     /// Maximum extra latency of disk operations.
@@ -119,6 +121,7 @@ impl Server {
             run: RunId(0),
             powered_off: false,
             paused_until: 0,
+            deferred_until: 0,
             leases_end: 0,
             slow_disk: 0,
             damaged: false,
@@ -208,6 +211,7 @@ impl Server {
 
     pub(crate) fn pause(&mut self, until: Micros) {
         self.paused_until = until;
+        self.deferred_until = self.deferred_until.max(until);
     }
 
     pub(crate) fn is_leaving(&self) -> bool {

@@ -491,7 +491,9 @@ impl World {
             self.fail("client operations did not finish".to_owned());
             return self.failed();
         }
-        self.run_until(self.queue.now() + SETTLE)?;
+        // A primary announces its last commit in a tick, which a pause may have deferred.
+        let resumed = self.servers.values().map(|server| server.deferred_until);
+        self.run_until(resumed.fold(self.queue.now(), Micros::max) + SETTLE)?;
         if self.erasure.enabled {
             self.settle_coding()?;
             self.run_until(self.queue.now() + SETTLE)?;
