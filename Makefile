@@ -35,7 +35,7 @@ help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
-	echo "make test-system  the other cluster tests and the long searches; 30 to 50 minutes, best as root"
+	echo "make test-system  the rolling upgrade, the other cluster tests, the simulation and the searches; 25 to 45 minutes, best as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
@@ -117,19 +117,16 @@ test-only: deps-test
 	$(rocksdb)
 	exec scripts/test.sh $(if $(CRATE),-E 'package(tidewater-$(CRATE:tidewater-%=%))') $(TEST) $(ARGS)
 
-# The long searches of the replication protocol. scripts/searches.sh lists the sources that they depend on.
-searches = test(every_history_) | test(through_every_random_history)
-# The tests that neither the quick gate nor the searches include.
-system_tests = not (default() | $(searches) | test(chosen_seeds_))
-# The part of those that scripts/slow-tests.sh runs only after a change of their sources.
-slow_tests = (package(tidewater-jepsen) | package(tidewater-sim) | kind(lib))
+# The tests with the longest runs, whose subjects shorter tests also cover. Only `make jepsen` runs them, so that CI stays short.
+long_runs = test(chosen_seeds_) | test(migrations_and_rollbacks_under_faults) | test(survives_twenty_kills) | test(the_tiering_demo_promotes) \
+  | test(a_server_with_slow_reads) | test(a_server_that_writes_ten_times) | test(a_slow_server_has_no_primaries) \
+  | test(files_on_ext4_that_were_synced) | test(stuck_requests_are_reported_while_links_fail)
 
 test-system: deps-system
 	$(rocksdb)
-	$(if $(ARGS),,scripts/searches.sh '$(searches)')
-	$(if $(ARGS),,cargo test --workspace --locked --no-run --quiet; scripts/upgrade-gate.sh "$(CARGO_TARGET_DIR)/debug/tidewater")
-	$(if $(ARGS),,scripts/slow-tests.sh '$(system_tests) & $(slow_tests)')
-	exec scripts/test.sh --profile quick --ignore-default-filter -E '$(system_tests)$(if $(ARGS),, & not $(slow_tests))' $(ARGS)
+	$(if $(ARGS),,cargo test --workspace --locked --no-run --quiet)
+	$(if $(ARGS),,scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/debug/tidewater")
+	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not (default() | $(long_runs))' $(ARGS)
 
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
 test-vm: deps-test
@@ -209,7 +206,7 @@ jepsen: deps-system
 	$(call release,tidewater-jepsen)
 	export TIDEWATER_SEED=$${TIDEWATER_SEED:-$$SRANDOM}
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
-	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests) | $(searches)')
+	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests) | $(long_runs)')
 	$(if $(ARGS),,cargo nextest run --workspace --locked --run-ignored only --test-threads 1 -E '$(long_tests)')
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 

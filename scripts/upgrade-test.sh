@@ -5,7 +5,7 @@
 set -euo pipefail
 
 new=${1:?path of the new tidewater binary}
-old=${2:-$("$(dirname "$0")/build-release.sh" ad77266c)}
+old=${2:-${TIDEWATER_RELEASED_BINARY:-$("$(dirname "$0")/build-release.sh" ad77266c)}}
 # shellcheck source=scripts/local-cluster.sh
 . "$(dirname "$0")/local-cluster.sh"
 
