@@ -127,7 +127,8 @@ impl Scene {
         let filled = if setup.is_clone { PARENT } else { VOLUME };
         // Use the cluster's own binary as the CLI, because a meta leader accepts management calls only from its own release.
         let cli = setup.binary.clone().map_or_else(tidewater_launcher::binary, Ok)?;
-        let (size, replicas) = ((2 * filled_bytes).to_string(), REPLICAS.to_string());
+        let size = (2 * filled_bytes).to_string();
+        let replicas = REPLICAS.to_string();
         run_cli(
             &cli,
             &cluster,

@@ -232,7 +232,7 @@ impl Open {
         Self { intent, ..self }
     }
 
-    /// The options with which a clone opens its parent's `snapshot`, under the clone's own attachment.
+    /// Returns the options for reading a clone's parent `snapshot`. The parent needs no attachment besides the clone's.
     pub(crate) fn for_parent(&self, clone_id: VolumeId, snapshot: &str) -> Self {
         Self {
             mode: Mode::ReadOnly,

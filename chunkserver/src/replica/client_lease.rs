@@ -14,7 +14,8 @@ pub(super) struct ClientLease {
 }
 
 impl ClientLease {
-    /// The lease of a new primary. Grants are not replicated, so it assumes that its predecessor has just granted a lease.
+    /// The lease state of a new primary. Leases are not replicated, so the new primary must assume that the previous
+    /// primary has just granted one to a client.
     pub(super) fn assumed(record: &RecordView, now: Time) -> Self {
         let mut lease = Self::default();
         // The first primary of a segment has no predecessor.

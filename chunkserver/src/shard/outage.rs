@@ -57,7 +57,8 @@ impl Replicas {
 }
 
 impl Shard {
-    /// Stops a replica that the store has taken out of service. The caller must then call [`Self::review_holds`].
+    /// Stops a replica that the store has taken out of service. The caller must then call [`Self::review_holds`],
+    /// which decides from the devices' state whether the replica's data is kept.
     pub(super) fn lose(&mut self, id: ReplicaId) {
         self.replicas.outage_at = self.local.now();
         let state = self.store.held_state(id);

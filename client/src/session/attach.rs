@@ -284,7 +284,7 @@ async fn attach(
     let timed_out = |why: &str| MetaError::new(MetaCode::TimedOut, why);
     let mut attached = Box::pin(async {
         let mut waiting_since = None;
-        // Stop once cancelled, because a further attach request could fence the current holder.
+        // Send no attach request after the caller has cancelled, because the request could fence the volume's holder.
         while !given_up.is_cancelled() {
             match control.attach(asked.clone()).await {
                 // A holder with this session's names ran on this machine. Only a probe from here shows if it has exited.

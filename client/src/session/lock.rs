@@ -109,7 +109,7 @@ impl Lock {
         let before = self.ownership.replace(ownership);
         if before.stage != ownership.stage {
             self.stage.send_replace(ownership.stage);
-            // The leader's answers can arrive out of order, so each change of stage is confirmed with the leader.
+            // A late reply may have set an outdated handover stage, so ask the meta leader again after every change.
             self.changed.notify_one();
         }
         if (before.state, before.stage) != (ownership.state, ownership.stage) {

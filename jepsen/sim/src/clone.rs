@@ -30,7 +30,7 @@ pub(crate) const ORIGIN: Origin = Origin::Clone { volume: VolumeId(2), snapshot:
 #[derive(Default)]
 pub(crate) struct Cloned {
     pub(crate) enabled: bool,
-    /// The chance per thousand that a write is widened.
+    /// The probability, in thousandths, that a write is enlarged to half or all of its window of registers.
     widening: u64,
     /// The value that each test register has in the parent snapshot, which the clone reads until it is overwritten.
     parent: Vec<RegisterValue>,

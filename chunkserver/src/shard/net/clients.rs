@@ -110,7 +110,8 @@ struct Open {
 /// A client's connection.
 pub struct Client {
     session: SessionKey,
-    /// The entry for `session` in `OpenRequests::sessions`, cached so that a request needs no look-up.
+    /// The state that all connections of this session share. Cached from `OpenRequests::sessions` to avoid a look-up
+    /// for each request.
     connections: Rc<Connections>,
     connection: u64,
     outlet: Rc<dyn Outlet>,

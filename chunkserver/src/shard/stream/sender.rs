@@ -23,7 +23,8 @@ use super::{
 };
 use crate::{replica::Time, shard::Outlet};
 
-/// An image is sent uncompressed once the connection has been idle this long without a reply.
+/// How long to wait for the receiver's reply about a chunk, once the send queue is empty. After that, the chunk is sent
+/// uncompressed.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// An image is also sent uncompressed once this many messages wait behind it.
 const HELD_MESSAGES_MAX: usize = 1 << 16;

@@ -221,7 +221,7 @@ impl Pieces {
             let id = plan.piece(hit.number);
             let state = self.states.get(&id);
             if !matches!(state, Some(PieceState::Ready { fill, .. }) if *fill == hit.fill) {
-                // The piece was dropped during the read, so its cell may now hold another volume's data.
+                // The cache evicted the piece during the read, so its place on flash may now hold another volume's data.
                 is_served &= hit.buffer.is_some();
             } else if !is_verified && !has_fill_failed {
                 self.lose(id);

@@ -276,7 +276,8 @@ proptest! {
     #[test]
     fn large_writes_read_back_and_leak_no_slot_through_crashes(steps in steps()) {
         let mut world = world();
-        let (mut driver, mut ends) = (start(&world), BTreeMap::new());
+        let mut driver = start(&world);
+        let mut ends = BTreeMap::new();
         for step in steps {
             let mut append = |replica: u64, block: Option<u64>, blocks: u64| {
                 let block = block.unwrap_or(ends.get(&replica).copied().unwrap_or(0));

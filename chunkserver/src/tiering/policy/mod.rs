@@ -527,7 +527,7 @@ impl ShardTiering {
         Some(self.table.0.get(&segment)?.encode(ticks(time)))
     }
 
-    /// Like [`export`](Self::export), with the order of the segment's reads.
+    /// Like [`export`](Self::export), but also includes the segment's read history, from which reads are predicted.
     pub(crate) fn export_with_history(
         &self,
         segment: SegmentKey,

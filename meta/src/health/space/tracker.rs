@@ -11,7 +11,7 @@ use tidewater_proto::ids::{SegmentId, ServerId};
 use super::{SERVER_HORIZON, Scope, SpaceMap, Usage, segments::Segments, trend::Trend};
 use crate::state::{ClusterState, rows::ServerRow};
 
-/// Replicas move off a server if its peers together would take this many times longer to fill up.
+/// Replicas move off a server only if it is forecast to be full this many times sooner than its peers combined.
 const PEERS_FACTOR: f64 = 2.0;
 /// Replicas move off a filling server only if it is at least this full. A new server grows quickly because it receives
 /// most new segments, but that growth ends by itself.

@@ -20,7 +20,8 @@ pub(crate) use self::picture::{Link, Picture};
 const REPORT: &str = "tidewater-links-bin";
 /// How long a peer's report counts. Each probe, in either direction, renews it.
 pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(4);
-/// Probes must fail for this many leader leases before a link counts as faulty. A stall that long would cause an election anyway.
+/// A link counts as faulty once its probes have failed for this multiple of the Raft leader's lease time. A node that
+/// merely stalls for that long would cause an election anyway.
 const FAULT_LEASES: u32 = 2;
 /// After this many leader leases without a leader, a node also supports a candidate that it cannot dial.
 const LAST_RESORT_LEASES: u32 = 5;
