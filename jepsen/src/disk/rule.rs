@@ -18,6 +18,9 @@ pub enum Access {
     Sync,
     /// An allocation of more space than has been freed since the rule took effect, or a query of the free space.
     Grow,
+    /// A write to allocated space while a `Grow` rule has filled the file system. The write then needs new space, as on
+    /// a copy-on-write file system with a snapshot.
+    Overwrite,
     /// A read of a file of the chunkserver's device `dN`.
     ReadDevice(u8),
     /// A write to a file of the chunkserver's device `dN`.

@@ -114,10 +114,15 @@ impl DiskState {
         self.freed_bytes = self.space_left().map_or(0, |left| left + bytes);
     }
 
-    /// Deducts the growth of a file from the free space. Assumes that the file's allocated blocks are at its start.
-    fn grow(&mut self, handle: u64, offset: u64, len: u64) -> io::Result<()> {
+    /// How much of a range is not allocated yet. Assumes that the file's allocated blocks are at its start.
+    fn growth(&self, handle: u64, offset: u64, len: u64) -> io::Result<u64> {
         let allocated = self.handle(handle)?.file.metadata()?.blocks() * 512;
-        if let needed @ 1.. = (offset + len).saturating_sub(allocated).min(len)
+        Ok((offset + len).saturating_sub(allocated).min(len))
+    }
+
+    /// Deducts `needed` bytes from the free space.
+    fn consume(&mut self, needed: u64) -> io::Result<()> {
+        if needed > 0
             && let Some(left) = self.space_left()
         {
             self.freed_bytes = left.checked_sub(needed).ok_or(Errno::NOSPC)?;
@@ -343,7 +348,7 @@ impl DiskState {
         effect: Option<Effect>,
         sync: Durability,
     ) -> io::Result<()> {
-        let inode = self.handle(handle)?.inode;
+        let (inode, class) = self.handle(handle).map(|at| (at.inode, at.class))?;
         let (offset, data) = match effect {
             Some(Effect::Fail(errno)) => return Err(io::Error::from_raw_os_error(errno)),
             Some(Effect::Lose) => return Ok(()),
@@ -354,7 +359,9 @@ impl DiskState {
             _ => (offset, data),
         };
         let len = data.len() as u64;
-        self.grow(handle, offset, len)?;
+        let growth = self.growth(handle, offset, len)?;
+        let is_copied = growth < len && self.judge(Access::Overwrite, class).is_some();
+        self.consume(if is_copied { len } else { growth })?;
         self.unsynced(inode)?.before(offset, len)?;
         self.handle(handle)?.file.write_all_at(data, offset)?;
         let whole = offset.div_ceil(SECTOR)..(offset + len) / SECTOR;
@@ -444,7 +451,7 @@ impl DiskState {
         if let Some(Effect::Fail(errno)) = self.judge(Access::Write, class) {
             return Err(io::Error::from_raw_os_error(errno));
         }
-        self.grow(handle, offset, len)?;
+        self.consume(self.growth(handle, offset, len)?)?;
         // Record the durable length before the file grows.
         self.unsynced(inode)?;
         let file = self.handle(handle)?.file.as_fd();

@@ -20,6 +20,7 @@ mod planner;
 mod processes;
 mod profiles;
 mod saturation;
+mod starvation;
 mod tier_moves;
 mod victims;
 
@@ -39,4 +40,5 @@ pub use plan::{Fault, plan};
 pub(crate) use planner::{added_latency, drive_planner};
 pub use profiles::{Nemesis, Network, Reach};
 pub(crate) use saturation::{create_heavy_volume, saturate, write_unreplicated};
+pub use starvation::Starvation;
 pub(crate) use tier_moves::move_tiers;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The switch learns source addresses and floods frames to unknown ones. The [`Wire`] settings of both ports
-//! determine a frame's delay, reordering and duplication.
+//! determine a frame's delay, reordering, duplication and corruption.
 #![allow(unsafe_code, reason = "creates tap devices with an ioctl")]
 
 use std::{
@@ -29,7 +29,7 @@ use rustix::{
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
-use super::wire::{Happened, Wire};
+use super::wire::{Happened, Passage, Wire, corrupted};
 
 /// `TUNSETIFF` of `linux/if_tun.h`: names a TAP device.
 const TUNSETIFF: rustix::ioctl::Opcode = 0x4004_54ca;
@@ -164,7 +164,11 @@ impl Shared {
         let known = state.ports.get(to).copied();
         let ports = known.map_or(0..self.taps.len(), |port| port..port + 1);
         for port in ports.filter(|port| *port != from) {
-            if state.is_late(from, port, frame) {
+            let passage = state.draw(from, port);
+            let damaged = passage.corrupts.then(|| corrupted(frame, &mut state.random)).flatten();
+            state.happened.corrupted += u64::from(damaged.is_some());
+            let frame = damaged.as_deref().unwrap_or(frame);
+            if state.is_late(passage, port, frame) {
                 self.changed.notify_one();
             } else {
                 self.send(port, frame);
@@ -196,12 +200,17 @@ impl Shared {
 }
 
 impl SwitchTables {
-    /// Applies wire faults. Returns true if the frame was queued for later delivery.
-    fn is_late(&mut self, from: usize, to: usize, frame: &[u8]) -> bool {
+    /// Draws the faults of a frame between two ports.
+    fn draw(&mut self, from: usize, to: usize) -> Passage {
         let out = self.wires[from];
         let into = self.wires[to];
         let passage = out.draw(&mut self.random).and(into.draw(&mut self.random));
         passage.count(&mut self.happened);
+        passage
+    }
+
+    /// Delays or duplicates a frame. Returns true if the frame was queued for later delivery.
+    fn is_late(&mut self, passage: Passage, to: usize, frame: &[u8]) -> bool {
         let now = Instant::now();
         let mut due = now + passage.delay;
         if !passage.overtaken {
