@@ -6,7 +6,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     os::fd::AsFd as _,
     path::Path,
-    process::Command,
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -125,8 +125,8 @@ fn network_resources_of_a_killed_owner_are_cleaned_up() {
     if !is_possible() {
         return;
     }
-    let mut owner = Command::new("true").spawn().expect("it runs");
-    owner.wait().expect("it ends");
+    // Other tests sweep too, so the owner must live until its resources exist. It exits when its input closes.
+    let mut owner = Command::new("cat").stdin(Stdio::piped()).spawn().expect("it runs");
     let net = format!("twj{}x0", owner.id());
     let ip = |args: &[&str]| {
         let status = Command::new("ip").args(args).status().expect("ip runs");
@@ -136,9 +136,18 @@ fn network_resources_of_a_killed_owner_are_cleaned_up() {
     ip(&["link", "add", &net, "type", "bridge"]);
     let namespace = format!("/run/netns/{net}-0");
     let link = format!("/sys/class/net/{net}");
-    assert!(Path::new(&namespace).exists() && Path::new(&link).exists());
+    let existing = || [&namespace, &link].map(|path| Path::new(path).exists());
     sweep();
-    assert!(!Path::new(&namespace).exists() && !Path::new(&link).exists());
+    assert_eq!(existing(), [true; 2]);
+
+    owner.wait().expect("it ends");
+    sweep();
+    // Another test's sweep may have begun the removal first.
+    let is_removed = || match existing() {
+        [false, false] => Ok(()),
+        left => Err(format!("{left:?}")),
+    };
+    wait_until("the removal", ANSWER_LIMIT, is_removed).expect("removed");
 }
 
 /// Round-trip time of a refused connection attempt.

@@ -39,6 +39,29 @@ fn check(site: &TwoHosts, host: usize, round: u64) {
     (0..2 * SEGMENTS).try_for_each(|segment| guest.check(segment, round)).expect("intact");
 }
 
+/// Waits until the metadata records `count` clients of the volume of `host`.
+fn await_clients(TwoHosts { cluster, .. }: &TwoHosts, host: usize, count: usize) {
+    let look = || {
+        let request = rpc::ListClientsRequest { volume: VOLUMES[host].to_owned() };
+        match cluster.block_on(cluster.control().list_clients(request)) {
+            Ok(listed) if listed.marks.len() == count => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    };
+    wait_until("the marks of clients", LIMIT, look).expect("recorded");
+}
+
+/// Stops the gateway of `host` once its guests have left. A guest that the stop cut off could return, so the gateway
+/// would refuse that address after another client's attach.
+fn stop_gateway(site: &mut TwoHosts, host: usize) {
+    // Marks reach the metadata in order, so the removal of this guest's mark follows that of all earlier ones.
+    let guest = site.guest(host).expect("connects");
+    await_clients(site, host, 1);
+    drop(guest);
+    await_clients(site, host, 0);
+    site.cluster.stop(Daemon::Gateway(host)).expect("stops");
+}
+
 /// The hosts with a member of the volume of `host`. Volumes and servers have the ids 1 and 2.
 fn holders(site: &TwoHosts, host: usize) -> BTreeSet<usize> {
     let segments = site.cluster.segments(host as u64 + 1).expect("listed");
@@ -57,7 +80,7 @@ fn each_volume_continues_on_its_holders_host_when_the_link_breaks() {
     await_healthy(&site);
 
     // Now only large packets are lost, in the direction of the first volume's writes. The second volume is detached.
-    site.cluster.stop(Daemon::Gateway(1)).expect("stops");
+    stop_gateway(&mut site, 1);
     site.net.block_large(Daemon::Meta(1), [Daemon::Meta(0)]).expect("cut");
     check(&site, 0, 1);
     write(&site, 0, 2);
@@ -84,11 +107,7 @@ fn any_machine_may_fail_and_a_host_with_old_data_waits_for_the_other() {
 
     site.lose(1).expect("lost");
     write(&site, 0, 2);
-    site.cluster.stop(Daemon::Gateway(0)).expect("stops");
-    // The stop can overtake the guest's disconnection. The gateway would then take the next guest for that one, and
-    // refuse it because of the attach below.
-    let gateway_state = site.cluster.directory().join("gateway-1.state");
-    fs::remove_dir_all(gateway_state).expect("the gateway has stored its state");
+    stop_gateway(&mut site, 0);
     site.lose(0).expect("lost");
     site.net.heal().expect("healed");
     for daemon in [Daemon::Meta(1), Daemon::Chunkserver(1)] {
