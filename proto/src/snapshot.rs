@@ -39,6 +39,9 @@ pub struct SnapshotSet {
     /// Where chunks that were never written get their contents.
     #[serde(default)]
     pub origin: Origin,
+    /// The metadata was rebuilt without `origin`, and the primary must report its version table.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_origin_unknown: bool,
 }
 
 /// A snapshot being created.
@@ -169,6 +172,7 @@ impl From<&SnapshotSet> for rpc::SegmentSnapshots {
             deleted: set.deleted.clone(),
             cut: set.cut.map(cut),
             origin: Some(set.origin.into()),
+            is_origin_unknown: set.is_origin_unknown,
         }
     }
 }
@@ -181,6 +185,7 @@ impl From<&rpc::SegmentSnapshots> for SnapshotSet {
             deleted: set.deleted.clone(),
             cut: set.cut.map(cut),
             origin: set.origin.unwrap_or_default().into(),
+            is_origin_unknown: set.is_origin_unknown,
         }
     }
 }

@@ -22,8 +22,8 @@ pub(super) fn differs(table: &Table, set: &SnapshotSet) -> bool {
         (table.origin(), set.origin),
         (Origin::Clone { .. }, Origin::Empty) | (Origin::Flattened, Origin::Clone { .. })
     );
-    set.cut.is_none()
-        && (has_other_origin || !set.deleted.is_empty() || !table.snapshots().keys().eq(&set.live))
+    let has_other_snapshots = !set.deleted.is_empty() || !table.snapshots().keys().eq(&set.live);
+    set.cut.is_none() && (set.is_origin_unknown || has_other_origin || has_other_snapshots)
 }
 
 #[derive(Debug, Default)]

@@ -97,7 +97,7 @@ impl SegmentSnapshots {
             }
             self.area.allocator.start_sweep(self.area.store.table(), context);
         }
-        context.report = self.report(now);
+        context.report = self.report(now, context);
     }
 
     fn follow_record(&mut self, context: &Context<'_>) {
@@ -106,7 +106,7 @@ impl SegmentSnapshots {
         if store.is_current() || store.has_round() || self.whole_chunks.has_clear() {
             return;
         }
-        self.needs_pruning |= store.follow(&self.set);
+        self.needs_pruning |= store.follow(&self.set, context);
         // A previous primary may have removed the deleted snapshot from the header without freeing its blocks.
         if self.needs_pruning && !self.set.deleted.is_empty() {
             self.blocks.schedule_pruning();
@@ -114,13 +114,16 @@ impl SegmentSnapshots {
         self.cut.mark(&self.set.live, store, context.stored);
     }
 
-    fn report(&mut self, now: Time) -> Option<rpc::SnapshotReport> {
+    fn report(&mut self, now: Time, context: &Context<'_>) -> Option<rpc::SnapshotReport> {
         let store = &self.area.store;
         if let Some(cut) = self.set.cut {
             self.reporter.cut(now, cut, self.cut.outcome(store)?)
         } else if self.is_settled() && differs(store.table(), &self.set) {
             // Meta forgets a deletion after this report, so the space must already be free.
-            self.reporter.table(now, self.revision, store.table())
+            let report = self.reporter.table(now, self.revision, store.table())?;
+            // A clone's segment saves its table with its first data, and until then looks like any other.
+            let proves_origin = self.set.is_origin_unknown && !context.stored.chunks().is_empty();
+            Some(rpc::SnapshotReport { proves_origin, ..report })
         } else {
             None
         }

@@ -227,7 +227,7 @@ impl TableStore {
     /// Applies the deletions and the origin from the segment's record, and returns whether a snapshot was removed. A
     /// snapshot that the record does not mention stays, because after a metadata restore the table is newer than the
     /// record.
-    pub(super) fn follow(&mut self, set: &SnapshotSet) -> bool {
+    pub(super) fn follow(&mut self, set: &SnapshotSet, context: &Context<'_>) -> bool {
         assert!(self.round.is_none(), "INV-TABLE: the snapshot list changes between rounds");
         self.is_behind = false;
         let mut has_removed = false;
@@ -244,6 +244,10 @@ impl TableStore {
                 self.save_header();
             }
             (Origin::Clone { .. }, Origin::Flattened) => self.table.assume_origin(Origin::Empty),
+            // Rebuilt metadata learns of the parent only after this segment's table was loaded.
+            (Origin::Empty, Origin::Clone { .. }) if context.stored.chunks().is_empty() => {
+                self.table.assume_origin(set.origin);
+            }
             (Origin::Empty, Origin::Clone { .. }) => self.table.assume_origin(Origin::Flattened),
             _ => {}
         }

@@ -163,7 +163,7 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::QuotaExceeded { .. }
         | Rejected::NoSpaceForSnapshot { .. } => Code::ResourceExhausted,
         // Clients retry on this code.
-        Rejected::Restoring => Code::Unavailable,
+        Rejected::Restoring | Rejected::OriginUnknown { .. } => Code::Unavailable,
         Rejected::ServersAwaited { .. }
         | Rejected::NoCluster
         | Rejected::StoreMismatch { .. }

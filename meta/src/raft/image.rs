@@ -20,6 +20,7 @@ use tidewater_proto::{
         VolumeId,
     },
     record::{Durability, Member, SegmentRecord, ServerAddress},
+    snapshot::SnapshotSet,
 };
 
 use super::{
@@ -316,7 +317,7 @@ fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> Segme
         replicas: volume.replicas,
         durability: volume.durability,
         active: Some((Epoch(0), Token(0))),
-        snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+        snapshots: SnapshotSet { is_origin_unknown: true, ..SnapshotSet::default() },
         coding: tidewater_proto::erasure::Coding::default(),
     }
 }

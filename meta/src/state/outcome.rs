@@ -38,6 +38,10 @@ pub(crate) enum Rejected {
     ClusterExists { uuid: String },
     #[error("the cluster is being restored and waits for its chunkservers")]
     Restoring,
+    #[error(
+        "the metadata of volume {name:?} was rebuilt, and no chunkserver has yet reported whether it is a clone"
+    )]
+    OriginUnknown { name: String },
     #[error("the replicas of {} are not yet reported", counted(.missing, "chunkserver"))]
     ServersAwaited { missing: usize },
     #[error("segments of {segment_bytes} bytes: must be a multiple of 1 MiB, at most 1 GiB")]

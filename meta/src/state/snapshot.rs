@@ -240,6 +240,9 @@ pub(crate) struct TableReport {
     /// Snapshot ids, each with the number of segments that the snapshot includes.
     pub(crate) snapshots: Vec<(u64, u32)>,
     pub(crate) origin: Origin,
+    /// `origin` settles the unknown origin of all segments of the volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) proves_origin: bool,
 }
 
 impl TableReport {
@@ -252,6 +255,7 @@ impl TableReport {
             revision,
             snapshots: report.snapshots.iter().map(|cut| (cut.id, cut.segments)).collect(),
             origin: report.origin.unwrap_or_default().into(),
+            proves_origin: report.proves_origin,
         })
     }
 }
@@ -303,7 +307,7 @@ impl Tables {
             self.of(segment.volume).filter(|(_, row)| row.segments.contains(segment.index));
         let live: Vec<u64> = included.map(|(key, _)| key.id).collect();
         let deleted = deleted.iter().copied().filter(|id| !live.contains(id)).collect();
-        SnapshotSet { live, deleted, cut: None, origin: self.origin(segment.volume) }
+        SnapshotSet { live, deleted, origin: self.origin(segment.volume), ..SnapshotSet::default() }
     }
 }
 

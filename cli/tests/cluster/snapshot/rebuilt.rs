@@ -26,7 +26,8 @@ fn a_clone_regains_its_parent_without_a_further_command() {
     shell.run(&format!("tidewater meta restore --backup rebuilt --servers 1 {node}"));
     let _meta = shell.start(&format!("tidewater meta run {node} --metrics-listen 127.0.0.1:0"));
     cluster.launch(server).unwrap();
+    // The attach is retried during the restore, so it arrives before any primary has reported.
+    assert_contents(&cluster, "recovered-v2", &expected);
     await_output(&mut cluster, "volume show recovered-v2", |shown| shown["parent"].is_string());
     await_output(&mut cluster, "snapshot list", |list| list["items"][0]["state"] == "ready");
-    assert_contents(&cluster, "recovered-v2", &expected);
 }

@@ -309,8 +309,10 @@ impl Known<'_> {
         for member in sets.into_iter().flatten() {
             member.fresh = false;
         }
-        let snapshots =
+        let mut snapshots =
             self.state.snapshots.for_restored_segment(segment, &record.snapshots.deleted);
+        snapshots.is_origin_unknown =
+            self.backup.as_ref().is_some_and(|backup| backup.snapshots.is_origin_unknown);
         Some(SegmentRecord {
             revision,
             epoch: Epoch(epoch.0 + EPOCHS_SKIPPED),

@@ -81,6 +81,17 @@ pub(in crate::state::apply) fn attach_plain(step: &mut Step<'_>, args: &Attach) 
     attachments::attach(step, args, 0)
 }
 
+/// Refuses while rebuilt metadata may lack a parent, because the client would read zeroes in place of inherited data.
+fn check_ancestry_known(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
+    let ancestors = state.snapshots.ancestors(volume).map(|key| key.volume);
+    let is_unknown =
+        |&id: &VolumeId| state.segments_of(id, 0).any(|record| record.snapshots.is_origin_unknown);
+    match std::iter::once(volume).chain(ancestors).find(is_unknown) {
+        Some(id) => Err(Rejected::OriginUnknown { name: state.volume_name(id).to_owned() }),
+        None => Ok(()),
+    }
+}
+
 pub(super) fn attach(
     step: &mut Step<'_>,
     args: &Attach,
@@ -97,6 +108,7 @@ pub(super) fn attach(
     });
     let (name, snapshot) = label.unwrap_or((&args.volume, snapshot));
     let volume = volumes::named(state, name)?;
+    check_ancestry_known(state, volume.id)?;
     if let Some(clone) = state.snapshots.clones.get(&volume.id) {
         readable(state, clone.parent)?;
     }

@@ -34,6 +34,7 @@ pub(super) fn run(step: &mut Step<'_>, reports: &[TableReport]) -> Applied {
         if record.is_some_and(|r| r.revision == report.revision && r.snapshots.cut.is_none()) {
             take_snapshots(step, report);
             take_origin(step, report);
+            settle_unknown_origin(step, report);
             applied = Applied::Done;
         }
     }
@@ -88,6 +89,17 @@ fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
     }
     if let Some(row) = step.state.snapshots.rows.get_mut(&key) {
         row.segments.set(index, true);
+    }
+}
+
+/// Ends the wait for the reported segment, or for all segments if the report proves the volume's origin. A lost segment
+/// therefore does not keep the volume from being attached.
+fn settle_unknown_origin(step: &mut Step<'_>, report: &TableReport) {
+    let SegmentId { volume, index } = report.segment;
+    if step.state.segment(report.segment).is_some_and(|record| record.snapshots.is_origin_unknown) {
+        edit_segments(step, volume, |other, set| {
+            set.is_origin_unknown &= other != index && !report.proves_origin;
+        });
     }
 }
 

@@ -64,8 +64,18 @@ impl World {
         let segment = segment(index);
         let revision = self.record(index).revision;
         let snapshots = snapshots.to_vec();
-        let report = TableReport { segment, revision, snapshots, origin: Origin::Empty };
+        let origin = Origin::Empty;
+        let report = TableReport { segment, revision, snapshots, origin, proves_origin: false };
         self.snapshot_op(Op::Reconcile(vec![report])).unwrap();
+    }
+
+    /// Marks the segments as `debug rebuild-table` does.
+    fn forget_origin(&mut self) {
+        for record in self.state.segments_of(VOLUME, 0).cloned().collect::<Vec<_>>() {
+            let mut record = record.as_ref().clone();
+            record.snapshots.is_origin_unknown = true;
+            self.state.put_segment(record);
+        }
     }
 }
 
@@ -256,6 +266,44 @@ fn version_tables_reveal_unknown_and_missing_snapshots() {
     world.reconcile(1, &[(900, 2)]);
     world.snapshot_op(clone_op("recovered-900")).unwrap();
     assert_eq!(world.record(1).snapshots.live, [900]);
+}
+
+#[test]
+fn rebuilt_volumes_and_their_clones_are_attached_once_the_origin_is_known() {
+    let mut world = World::with_segments(3);
+    let id = world.take("s");
+    world.snapshot_op(clone_op("s")).unwrap();
+    world.forget_origin();
+    // A segment without data proves nothing about the others.
+    world.reconcile(0, &[(id, 3)]);
+    for label in ["v", "v@s", "c"] {
+        let refusal = world.snapshot_op(attach_op(label, "")).unwrap_err();
+        assert_eq!(refusal, Rejected::OriginUnknown { name: "v".into() }, "{label}");
+    }
+
+    // The third segment never reports.
+    let report = TableReport {
+        segment: segment(1),
+        revision: world.record(1).revision,
+        snapshots: vec![(id, 3)],
+        origin: Origin::Empty,
+        proves_origin: true,
+    };
+    world.snapshot_op(Op::Reconcile(vec![report])).unwrap();
+    for label in ["v", "v@s", "c"] {
+        world.snapshot_op(attach_op(label, "")).unwrap();
+    }
+}
+
+#[test]
+fn a_rebuilt_volume_without_data_is_attached_once_every_segment_has_reported() {
+    let mut world = World::with_segments(2);
+    world.forget_origin();
+    for index in 0..2 {
+        assert!(world.refusal(attach_op("v", "")).contains("rebuilt"));
+        world.reconcile(index, &[]);
+    }
+    world.snapshot_op(attach_op("v", "")).unwrap();
 }
 
 #[test]
