@@ -11,6 +11,7 @@ use tidewater_proto::rpc::Durability;
 use crate::{
     mounting::{Host, can_hand_over, is_possible, size_of_file_system, text},
     on_tls::{reran_on_tls, with_certificates},
+    shell::Shell,
 };
 
 #[test]
@@ -32,6 +33,53 @@ fn a_matching_holder_name_cannot_take_over_a_live_mount() {
     host.ok("volume rename v w --force");
     host.run("volume device attach w").expect_code(4);
     host.ok("volume device detach v");
+}
+
+/// Aborts the FUSE connections in the file `connections` if the test fails, which frees any process that waits for them.
+struct AbortOnFailure<'a>(&'a Shell);
+
+impl Drop for AbortOnFailure<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.code_of(
+                r#"mkdir fusectl; mount -t fusectl none fusectl
+                   for id in $(<connections); do echo 1 >"fusectl/$id/abort" || true; done; umount fusectl"#,
+            );
+        }
+    }
+}
+
+#[test]
+fn a_killed_container_exits_despite_its_mount() {
+    if !is_possible(&["unshare"]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let shell = host.shell();
+    shell.run(
+        r"cat >init <<'END'
+        mount -t tmpfs none /run/tidewater-mounts
+        tidewater volume mount v m --format --driver fuse
+        cat /proc/[0-9]*/fdinfo/* 2>/dev/null | sed -n 's/^fuse_connection:\s*//p' | sort -u >connections
+        echo synced >m/file; sync m/file
+        touch ready
+        # An unmount must write this file.
+        while echo dirty >m/other; do sleep 0.2; done
+END",
+    );
+    let _abort = AbortOnFailure(&shell);
+    // Only the second `unshare` enters the mount namespace, so that no process outside the container keeps it.
+    let container =
+        shell.start("unshare --pid --fork --kill-child unshare --mount --mount-proc sh -e init");
+    shell.await_code("test -e ready", 0);
+    let pid = container.pid();
+    let init = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).expect("listed");
+    shell.run(&format!("kill -KILL {init}"));
+    shell.await_code(&format!("test -e /proc/{init}"), 1);
+
+    host.ok("volume mount v ./m --take-over");
+    shell.run("grep synced m/file");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::{
     options::{Driver, Options},
     overlay::Overlay,
     partition, report,
-    sys::blocking,
+    sys::{blocking, hold_mount_namespace},
     target::{Source, Target, Usage},
     udev,
 };
@@ -86,6 +86,7 @@ pub(crate) struct Exports {
 
 impl Exports {
     fn new(disks: Vec<Disk>, targets: Vec<Target>, helper: Helper) -> Self {
+        hold_mount_namespace();
         let devices = Vec::new();
         let pace = Pace::PROMPT;
         let grow_now = Arc::default();

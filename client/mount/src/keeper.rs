@@ -17,7 +17,7 @@ use crate::{
     error::Result,
     helper::{Helper, own_binary},
     registry::{Entry, Role, file},
-    sys::{outlive_caller, set_io_flusher},
+    sys::{hold_mount_namespace, outlive_caller, set_io_flusher},
 };
 
 /// A process that exits by itself within this time has failed to start.
@@ -38,6 +38,7 @@ pub(crate) fn run(entry: &Entry) -> Result<()> {
 
 /// Detaches a restarted process from its parent, and returns the FUSE connection, which is `/dev/null` for NBD.
 pub(crate) fn begin(entry: &Entry, role: Role) -> io::Result<File> {
+    hold_mount_namespace();
     outlive_caller();
     set_io_flusher(true);
     entry.announce(role, false)?;

@@ -1,6 +1,6 @@
 //! The choice of driver and file system.
 
-use std::{path::Path, process::Command, sync::OnceLock};
+use std::{fs, path::Path, process::Command, sync::OnceLock};
 
 use serde::Serialize;
 
@@ -26,6 +26,9 @@ pub enum Driver {
 
 impl Driver {
     /// Checks that this process can use the `wanted` driver. The default is NBD if its module is loaded.
+    ///
+    /// A container prefers FUSE. A FUSE connection ends with the container's processes, whereas an NBD device would wait
+    /// for a new server, and keep a killed container from exiting.
     pub fn select(wanted: Option<Self>) -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotRoot);
@@ -33,6 +36,7 @@ impl Driver {
         let has_nbd = Path::new("/sys/module/nbd").exists() && netlink::family().is_ok();
         let has_fuse = ["/dev/fuse", "/dev/loop-control"].iter().all(|p| Path::new(p).exists());
         match wanted {
+            None if has_nbd && has_fuse && is_in_container() => Ok(Self::Fuse),
             None | Some(Self::Nbd) if has_nbd => Ok(Self::Nbd),
             None | Some(Self::Fuse) if has_fuse => Ok(Self::Fuse),
             _ => Err(Error::NoDriver),
@@ -51,6 +55,11 @@ impl Driver {
             }
         }
     }
+}
+
+/// Whether this process is outside the initial PID namespace, whose number is fixed.
+fn is_in_container() -> bool {
+    fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link != Path::new("pid:[4026531836]"))
 }
 
 /// How volumes are mounted.

@@ -1,7 +1,7 @@
 //! System calls that the drivers and the supervisor share.
 #![allow(unsafe_code, reason = "ioctl, signal and unshare have no safe wrappers")]
 
-use std::io;
+use std::{fs::File, io, sync::OnceLock};
 
 /// Keeps this thread's allocations, and those of its future threads, from waiting for writeback to the devices
 /// that they serve. This needs `CAP_SYS_RESOURCE`; without it, memory pressure can stall the mount.
@@ -12,7 +12,7 @@ pub fn set_io_flusher(enabled: bool) {
 }
 
 /// Issues an ioctl whose argument is an integer, or the address of a value that outlives the call.
-pub(crate) fn ioctl(file: &std::fs::File, request: u32, argument: usize) -> io::Result<i32> {
+pub(crate) fn ioctl(file: &File, request: u32, argument: usize) -> io::Result<i32> {
     use std::os::fd::AsRawFd as _;
     // SAFETY: the descriptor is open, and the only request that writes through its argument, FITRIM, gets a mutable one.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), request.into(), argument) };
@@ -27,6 +27,21 @@ pub fn unshare_mounts() -> io::Result<()> {
 pub(crate) fn unshare(flags: libc::c_int) -> io::Result<()> {
     // SAFETY: `unshare` takes no pointers, and no caller unshares the descriptor table.
     if unsafe { libc::unshare(flags) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Keeps a descriptor of the mount namespace open until this process exits. Every holder of a FUSE connection needs one.
+///
+/// An exiting process releases its namespace before its files. As the last process of a killed container, it would
+/// unmount the volume and wait for I/O on the connection that it still holds. With the descriptor, the kernel queues the
+/// unmount behind the release of all files, so the connection ends first and that I/O fails. Moving to another namespace
+/// would not do, because its copies of the mounts would keep other volumes in use.
+pub(crate) fn hold_mount_namespace() {
+    static NAMESPACE: OnceLock<Option<File>> = OnceLock::new();
+    NAMESPACE.get_or_init(|| {
+        File::open("/proc/thread-self/ns/mnt")
+            .inspect_err(|error| tracing::warn!(%error, "cannot open the mount namespace"))
+            .ok()
+    });
 }
 
 /// Keeps this process running when its caller's terminal, process group or service is asked to stop.

@@ -29,7 +29,7 @@ use crate::{
     keeper,
     registry::{Entry, Role},
     server,
-    sys::set_io_flusher,
+    sys::{hold_mount_namespace, set_io_flusher},
 };
 
 /// The first argument of a stand-in. The second is the entry's directory.
@@ -105,9 +105,8 @@ struct Keeper<'a> {
 
 /// Keeps the mounts of the [`SharedServer`](crate::SharedServer) that uses `directory`. Once `stop` is set, this
 /// returns as soon as that endangers no mount.
-///
-/// The process must not see the mounts in its mount namespace, unless that namespace outlives it.
 pub fn keep_shared(directory: &Path, stop: &AtomicBool) -> Result<()> {
+    hold_mount_namespace();
     set_io_flusher(true);
     drop(fs::write("/proc/self/oom_score_adj", "-1000"));
     let directory = Directory::open(directory, Role::Keeper)?;
