@@ -9,7 +9,8 @@
 //! | [`predict`] | forecasts and trace replay | no |
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
 //! | `raft` | storage and network for openraft, the applied state, backup and restore | yes |
-//! | `health` | failure and slowness detection | no |
+//! | `fleet` | the status of each chunkserver, and the paths between them | no |
+//! | `health` | lost replicas, forecasts, and the reports of processes and lock holders | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
 //! | `diagnosis` | health findings, and the safety of an outage | no |
 //! | `narrative` | events as sentences, for the console and the CLI | no |
@@ -28,6 +29,7 @@ mod config;
 mod consensus;
 mod diagnosis;
 mod environment;
+mod fleet;
 mod health;
 mod issuer;
 mod leader;

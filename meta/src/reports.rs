@@ -13,14 +13,12 @@ use tidewater_proto::{
 
 use crate::{
     diagnosis::checks::resources::has_shortage,
+    fleet::Millis,
     health::{
-        detector::{Detector, Millis},
-        holders::Holders,
-        lineage::Registrations,
-        lost::LostReplicas,
-        mounts::MountReports,
+        holders::Holders, lineage::Registrations, lost::LostReplicas, mounts::MountReports,
         processes::Processes,
     },
+    schedule::Overview,
     state::ClusterState,
     sync::lock,
 };
@@ -29,9 +27,9 @@ use crate::{
 const FORGET_AFTER: Millis = 10_000;
 const CLIENTS_MAX: usize = 1_000;
 
-/// The chunkservers' heartbeats, registrations and lost replicas.
+/// The overview of the chunkservers, their registrations and their lost replicas.
 pub(crate) struct Fleet {
-    detector: Mutex<Detector>,
+    overview: Mutex<Overview>,
     registrations: Mutex<Registrations>,
     lost: Mutex<LostReplicas>,
     /// The revision of a few seconds ago. Primaries have had time to report on the records up to it.
@@ -43,9 +41,9 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new(dead_after: Millis, now: Millis) -> Self {
-        let detector = Mutex::new(Detector::new(dead_after, now));
+        let overview = Mutex::new(Overview::new(dead_after, now));
         Self {
-            detector,
+            overview,
             registrations: Mutex::default(),
             lost: Mutex::default(),
             aged: Mutex::default(),
@@ -53,8 +51,8 @@ impl Fleet {
         }
     }
 
-    pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
-        lock(&self.detector)
+    pub(crate) fn overview(&self) -> MutexGuard<'_, Overview> {
+        lock(&self.overview)
     }
 
     pub(crate) fn registrations(&self) -> MutexGuard<'_, Registrations> {

@@ -19,13 +19,9 @@ use tidewater_proto::{
 
 use crate::{
     config::defaults,
-    health::{
-        detector::{Detector, Heartbeat, Millis},
-        latencies::Sample,
-        slowness::Limits,
-    },
+    fleet::{Heartbeat, Millis, latencies::Sample, slowness::Limits},
     predictor::inline::InlinePredictor,
-    schedule::{Planner, Timeouts, fleet, plan::plan, snapshot::Cuts},
+    schedule::{Overview, Planner, Timeouts, plan::plan, roster, snapshot::Cuts},
     state::{
         ClusterState,
         apply::{apply, segments::is_news},
@@ -97,7 +93,7 @@ pub struct Registration {
 pub struct SimMeta {
     state: ClusterState,
     revision: Revision,
-    detector: Detector,
+    overview: Overview,
     planner: Planner,
     cuts: Cuts,
     /// Created with the first interval of load.
@@ -191,7 +187,7 @@ impl SimMeta {
         let mut meta = Self {
             state: ClusterState::default(),
             revision: Revision(0),
-            detector: Detector::new(waits.server_dead_after_ms, now),
+            overview: Overview::new(waits.server_dead_after_ms, now),
             planner: Planner::default(),
             cuts: Cuts::default(),
             predictor: None,
@@ -208,7 +204,7 @@ impl SimMeta {
         self.planner = Planner::default();
         self.cuts = Cuts::default();
         self.term += 1;
-        self.detector.lead(self.term, now);
+        self.overview.detector.lead(self.term, now);
     }
 
     /// Applies `command` as the next committed log entry.
@@ -233,7 +229,7 @@ impl SimMeta {
 
     /// Counts a server's registration as a heartbeat.
     pub fn registered(&mut self, server: ServerId, run: RunId, now: Millis) {
-        self.detector.heard(server, now, Heartbeat { run, ..Heartbeat::default() });
+        self.overview.detector.heard(server, now, Heartbeat { run, ..Heartbeat::default() });
     }
 
     /// Whether the server is marked slow and should therefore probe its journal latency.
@@ -256,24 +252,24 @@ impl SimMeta {
             let sample = |(subject, micros)| Sample { subject, micros, deducted_us: 0 };
             let latencies = latencies.into_iter().map(sample).collect();
             let beat = Heartbeat { run, hears, leaving, latencies, ..Heartbeat::default() };
-            self.detector.heard(server, now, beat);
+            self.overview.detector.heard(server, now, beat);
         }
         known
     }
 
     /// Adds a sick disk to the server's latest heartbeat.
     pub fn report_sick_disk(&mut self, server: ServerId, now: Millis) {
-        if let Some(mut beat) = self.detector.beat(server).cloned() {
+        if let Some(mut beat) = self.overview.detector.beat(server).cloned() {
             beat.health.sick_disks.push(tidewater_proto::rpc::SickDisk::default());
-            self.detector.heard(server, now, beat);
+            self.overview.detector.heard(server, now, beat);
         }
     }
 
     /// Adds the replicas that wait for a device to the server's latest heartbeat.
     pub fn report_paused(&mut self, server: ServerId, paused: &[ReplicaId], now: Millis) {
-        if let Some(mut beat) = self.detector.beat(server).cloned() {
+        if let Some(mut beat) = self.overview.detector.beat(server).cloned() {
             beat.health.paused_replicas = paused.iter().map(|replica| replica.0).collect();
-            self.detector.heard(server, now, beat);
+            self.overview.detector.heard(server, now, beat);
         }
     }
 
@@ -284,8 +280,8 @@ impl SimMeta {
         backpressure: tidewater_proto::rpc::Backpressure,
         now: Millis,
     ) {
-        if let Some(beat) = self.detector.beat(server).cloned() {
-            self.detector.heard(server, now, Heartbeat { backpressure, ..beat });
+        if let Some(beat) = self.overview.detector.beat(server).cloned() {
+            self.overview.detector.heard(server, now, Heartbeat { backpressure, ..beat });
         }
     }
 
@@ -296,16 +292,16 @@ impl SimMeta {
         activations: Vec<tidewater_proto::rpc::ActivationProgress>,
         now: Millis,
     ) {
-        if let Some(mut beat) = self.detector.beat(server).cloned() {
+        if let Some(mut beat) = self.overview.detector.beat(server).cloned() {
             beat.health.activations = activations;
-            self.detector.heard(server, now, beat);
+            self.overview.detector.heard(server, now, beat);
         }
     }
 
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
         let commands =
-            plan(&mut self.planner, &self.state, &mut self.detector, now, self.timeouts, &|_| None);
+            plan(&mut self.planner, &self.state, &mut self.overview, now, self.timeouts, &|_| None);
         commands.into_iter().chain(self.cuts.orphans(&self.state, now)).map(Command).collect()
     }
 
@@ -313,7 +309,7 @@ impl SimMeta {
     pub fn place(&self, segment: SegmentId, now: Millis) -> Option<Command> {
         let volume = self.state.volumes.get(&segment.volume)?;
         let placed =
-            fleet::place_for(&self.state, &self.detector, now, volume, segment.index, false, true);
+            roster::place_for(&self.state, &self.overview, now, volume, segment.index, false, true);
         let servers = placed.ok()?;
         Some(Command(Entry::CreateSegment(CreateSegment { segment, servers })))
     }
@@ -330,7 +326,7 @@ impl SimMeta {
         let record = self.state.segment(segment)?;
         let change = match change {
             SetChange::Remove { replica } => {
-                fleet::judge(&self.state, &self.detector, now, record, replica)?
+                roster::judge(&self.state, &self.overview, now, record, replica)?
             }
             other => other,
         };

@@ -126,7 +126,7 @@ fn documented_tables_of_states_match_the_code() {
     for (head, source, name) in [
         ("request", "client/src/retry.rs", "Event"),
         ("attachment", "meta/src/state/rows.rs", "AttachState"),
-        ("server", "meta/src/health/detector.rs", "Liveness"),
+        ("server", "meta/src/fleet/heartbeats.rs", "Liveness"),
     ] {
         let there = variants(source, name);
         assert!(there.len() > 1, "{source}: {there:?}");

@@ -4,7 +4,7 @@ use tidewater_proto::{ids::ServerId, reason::Reason};
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use crate::{
-    schedule::fleet::Unplaced,
+    schedule::roster::Unplaced,
     state::outcome::{Applied, RefusalKind, Rejected},
 };
 

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::group::Group;
 use crate::{
     environment::Environment,
-    health::detector::Millis,
+    fleet::Millis,
     raft::{
         Metrics, Raft, StoredMembership, TypeConfig,
         disk::DiskMonitor,

@@ -437,7 +437,7 @@ findings! {
     NodeNotRejoining = "NODE_NOT_REJOINING" {
         severity: Warning,
         subject: Chunkserver,
-        source: LeaderTask,
+        source: Check(|state, observed| checks::servers::not_rejoining(state, &observed.servers)),
         remedy: "Check the server's disks and its log.",
     }
     /// A chunkserver with client load has had a device or its shard threads saturated for 30 s.
@@ -468,7 +468,7 @@ findings! {
     NodeUnstable = "NODE_UNSTABLE" {
         severity: Warning,
         subject: Chunkserver,
-        source: Check(|_, observed| observed.detector.unstable_findings()),
+        source: Check(|_, observed| checks::servers::unstable(observed)),
         remedy: "Find the cause in its log and the kernel's, and check its link to the meta nodes. The finding ends \
                  by itself once the server stays up.",
     }

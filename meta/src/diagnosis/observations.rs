@@ -10,11 +10,8 @@ use tidewater_proto::{
 
 use super::Problem;
 use crate::{
-    health::{
-        detector::{Detector, Millis},
-        processes::Reporter,
-        state_hashes::HashComparisons,
-    },
+    fleet::{Detector, Millis, Statuses},
+    health::{processes::Reporter, state_hashes::HashComparisons},
     raft::links::Link,
     state::ClusterState,
 };
@@ -35,6 +32,7 @@ pub(crate) struct Observations {
     pub(crate) peers: BTreeMap<MetaId, ProbeResult>,
     pub(crate) state_hashes: HashComparisons,
     pub(crate) meta_paths: MetaPathFaults,
+    pub(crate) servers: Statuses,
     /// The heartbeats of chunkservers and clients, and the probes between them.
     pub(crate) detector: Detector,
     /// The recent attempts to register from a copy of a chunkserver's directory.
@@ -76,7 +74,7 @@ impl Observations {
         &self,
         state: &ClusterState,
     ) -> impl Iterator<Item = (ServerId, &rpc::ProcessHealth)> {
-        let up = state.servers.keys().filter(|&&id| !self.detector.judge(id, self.now).is_dead());
+        let up = state.servers.keys().filter(|&&id| self.servers[id].is_up());
         up.filter_map(|&id| Some((id, &self.detector.beat(id)?.health)))
     }
 }

@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Decides whether the cluster can lose a host.
 //!
-//! This is stricter than [`crate::schedule::fleet::can_do_without`], which releases a stopping server once
+//! This is stricter than [`crate::schedule::roster::can_do_without`], which releases a stopping server once
 //! waiting cannot help.
 
 use std::collections::BTreeSet;

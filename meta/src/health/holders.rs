@@ -11,13 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::SessionId;
 
-use super::detector::Millis;
-use crate::state::{
-    ClusterState,
-    apply::batch::BATCH_MAX,
-    command::Command,
-    rows::{AttachMode, AttachmentRow, Holder, Liveness},
-    snapshot::{Op, SnapshotKey},
+use crate::{
+    fleet::Millis,
+    state::{
+        ClusterState,
+        apply::batch::BATCH_MAX,
+        command::Command,
+        rows::{AttachMode, AttachmentRow, Holder, Liveness},
+        snapshot::{Op, SnapshotKey},
+    },
 };
 
 /// After this much silence, a refusal mentions that the holder is silent. Clients send a heartbeat every 2 s.

@@ -12,7 +12,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::detector::{Detector, Liveness, Millis},
+    fleet::{Detector, Liveness, Millis},
     state::{command::RegisterServer, rows::ServerRow},
 };
 
@@ -61,12 +61,12 @@ impl Inquiry {
             return DirectoryVerdict::Stale;
         }
         let same_place = registered.address.shards == new.shards;
-        let (heard, silence) = detector.last_heard(registered.id, now);
+        let (heard, silence) = detector.heartbeats.last_heard(registered.id, now);
         if let Some(heard) = heard.filter(|&heard| heard >= self.next) {
             self.next = heard + BEAT_GAP;
             self.beats += 1;
         }
-        match detector.judge_last_run(registered.id, now) {
+        match detector.heartbeats.judge_last_run(registered.id, now) {
             Liveness::Dead { .. } => DirectoryVerdict::Current,
             Liveness::Leaving if same_place => DirectoryVerdict::Current,
             Liveness::Leaving => DirectoryVerdict::Undecided,
@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        health::detector::Heartbeat,
+        fleet::Heartbeat,
         testing::{World, register},
     };
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{ReplicaId, SegmentId};
 
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// A report may be dropped if it is not repeated within this time.
 const KEPT: Millis = 60_000;

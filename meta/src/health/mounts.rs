@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::detector::Millis;
+use crate::fleet::Millis;
 
 /// Servers repeat a report every 5 s.
 const FORGET_AFTER: Millis = 30_000;

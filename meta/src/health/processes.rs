@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use tidewater_proto::rpc::{CertificateHolder, PresentedCertificate, ProcessReport, TlsHealth};
 
-use super::detector::Millis;
+use crate::fleet::Millis;
 
 /// Silence after which a process may have exited, so that only its revocation lists are still checked.
 const SILENT_MS: Millis = 5_000;

@@ -4,11 +4,8 @@
 //!
 //! Names can be duplicated, so they only select the candidates. docs/internals/protocol.md has the rules.
 
-use super::{
-    detector::Millis,
-    holders::{EXPIRE_AFTER, LATE_AFTER},
-};
-use crate::state::rows::Process;
+use super::holders::{EXPIRE_AFTER, LATE_AFTER};
+use crate::{fleet::Millis, state::rows::Process};
 
 /// The longest wait for a holder to count as silent. It fits into an NBD handshake.
 const WATCH_MAX: Millis = 20_000;

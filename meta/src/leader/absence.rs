@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// Duration of an absence lease.
 pub(crate) const LEASE_MS: u32 = 500;

@@ -11,7 +11,7 @@ use crate::{
     reports::Fleet,
     schedule::{
         erasure::{forecast, placement::Pool},
-        fleet,
+        roster,
     },
     state::{apply::batch, command::Proposal},
     sync::lock,
@@ -65,16 +65,16 @@ fn plan(
     if state.restoring().is_some() {
         return Vec::new();
     }
-    let mut candidates = fleet::candidates(state, &fleet.detector(), now);
+    let mut candidates = roster::candidates(state, &fleet.overview(), now);
     for candidate in &mut candidates {
-        let reserved = fleet.detector().reserved(candidate.server);
+        let reserved = fleet.overview().reservations.of_jobs(candidate.server);
         candidate.free_bytes = candidate.free_bytes.saturating_sub(reserved);
     }
     if reviews {
         let is_coded = |segment| state.segment(segment).is_some_and(|r| !r.coding.is_empty());
         lock(coding).retain(|&segment, _| is_coded(segment));
         // Treat all servers as up, because a server that is down is already reported by another finding.
-        let pool = Pool::idle(state, &fleet::if_all_were_up(state, &fleet.detector()));
+        let pool = Pool::idle(state, &roster::if_all_were_up(state, &fleet.overview()));
         let blocked = checks::erasure::policy_unmet(state, &pool, &|id| telemetry.stored_bytes(id));
         warnings.set(Finding::ErasurePolicyUnmet, blocked);
         warnings.set(Finding::ErasureUnderprotected, checks::erasure::underprotected(state));

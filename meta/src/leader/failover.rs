@@ -12,7 +12,7 @@ use tidewater_proto::ids::VolumeId;
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings, checks},
-    health::detector::Millis,
+    fleet::Millis,
     schedule::failover::{Decision, Supervisor},
     state::{ClusterState, command::Command, failover::Op, rows::Topology},
     sync::lock,

@@ -12,9 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::snapshot::{Snapshotter, create};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::detector::Detector,
     reports::Fleet,
-    schedule::migration::request::usable_bytes,
+    schedule::{Overview, migration::request::usable_bytes},
     state::{
         ClusterState,
         command::Command,
@@ -58,9 +57,9 @@ pub(crate) async fn preserve(
 }
 
 /// Whether a server of `volume` has so little space that keeping the handover snapshots could fill it.
-fn lacks_space(state: &ClusterState, detector: &Detector, volume: VolumeId) -> bool {
+fn lacks_space(state: &ClusterState, overview: &Overview, volume: VolumeId) -> bool {
     let margin = state.volumes.get(&volume).map_or(0, |row| row.size_bytes.min(MARGIN_BYTES));
-    let mut tight = state.servers.values().filter(|row| usable_bytes(row, detector) < margin);
+    let mut tight = state.servers.values().filter(|row| usable_bytes(row, overview) < margin);
     tight.any(|row| {
         let first = tidewater_proto::ids::SegmentId { volume, index: 0 };
         state.index.on_server_from(row.id, first).next().is_some_and(|next| next.volume == volume)
@@ -110,7 +109,7 @@ pub(crate) async fn run(consensus: &Consensus, fleet: &Fleet) {
         }
         let due = {
             let state = &consensus.view().state;
-            deletions(state, consensus.wall_ms(), |id| lacks_space(state, &fleet.detector(), id))
+            deletions(state, consensus.wall_ms(), |id| lacks_space(state, &fleet.overview(), id))
         };
         for command in due {
             consensus.attempt(command, "cannot delete the snapshot of a handover").await;

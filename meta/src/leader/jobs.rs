@@ -12,7 +12,7 @@ use super::erasure::Usages;
 use crate::{
     consensus::{Consensus, Reply},
     diagnosis::{Finding, Warnings, checks},
-    health::detector::Millis,
+    fleet::Millis,
     reports::Fleet,
     schedule::jobs::{
         Job, JobId, Sources,
@@ -61,12 +61,12 @@ impl Jobs {
     /// Calls `inspect` with the state, the coding reports and a snapshot of the heartbeats.
     pub(crate) fn with_sources<T>(&self, inspect: impl FnOnce(&Sources<'_>) -> T) -> T {
         let view = self.consensus.view();
-        let detector = self.fleet.detector().clone();
+        let overview = self.fleet.overview().clone();
         let usage = lock(&self.coding);
         let sizes = &|segment| self.telemetry.stored_bytes(segment);
         inspect(&Sources {
             state: &view.state,
-            detector: &detector,
+            overview: &overview,
             usage: &usage,
             sizes,
             now: self.consensus.now(),
@@ -80,7 +80,7 @@ impl Jobs {
         lock(&self.tracker).observe(&mut jobs, self.consensus.now());
         // Leave out migrations, because the replicated state already records their reserved space.
         let others = jobs.iter().filter(|job| !matches!(job.id, JobId::Migration(_)));
-        self.fleet.detector().set_reserved(space::reserved(others));
+        self.fleet.overview().reservations.by_jobs = space::reserved(others);
         jobs
     }
 }
@@ -109,7 +109,7 @@ impl Admission<'_> {
             let row =
                 sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
             // Skip the check for a dead server, because repair moves its replicas with or without a drain.
-            if sources.detector.judge(server, sources.now).is_dead() {
+            if sources.overview.detector.judge(server, sources.now).is_dead() {
                 return Ok(());
             }
             sources.admit("drain", &sources.drain_demand(row, others), others)
@@ -166,10 +166,11 @@ pub(crate) async fn await_heartbeats(consensus: &Consensus, fleet: &Fleet) {
     let is_pending = || {
         let view = consensus.view();
         let now = consensus.now();
-        let detector = fleet.detector();
+        let overview = fleet.overview();
         let mut servers = view.state.servers.iter();
         servers.any(|(&id, _)| {
-            detector.beat(id).is_none() && !detector.judge_last_run(id, now).is_dead()
+            overview.detector.beat(id).is_none()
+                && !overview.detector.heartbeats.judge_last_run(id, now).is_dead()
         })
     };
     while consensus.check_leads().is_ok() && is_pending() {

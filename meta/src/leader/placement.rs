@@ -11,13 +11,14 @@ use crate::{
     config::MetaConfig,
     consensus::{Consensus, Reply},
     diagnosis::{Finding, Warnings},
-    health::detector::Millis,
+    fleet::Millis,
     predictor::Predictor,
     reports::Fleet,
     schedule::{
-        erasure, fleet,
+        erasure,
         migration::request::{self, Destination, Request},
         rebalance::{self, Goal, fragments, shedding, spread},
+        roster,
     },
     state::{
         ClusterState,
@@ -124,9 +125,9 @@ pub(crate) fn plan_migration(
     request: &Request,
 ) -> Result<Start, Rejected> {
     // A snapshot, because heartbeats wait for the detector and planning a large volume takes a while.
-    let detector = fleet.detector().clone();
+    let overview = fleet.overview().clone();
     let stored_bytes = |segment| telemetry.stored_bytes(segment);
-    request::plan(&consensus.view().state, &detector, consensus.now(), request, &stored_bytes)
+    request::plan(&consensus.view().state, &overview, consensus.now(), request, &stored_bytes)
 }
 
 async fn start(
@@ -155,7 +156,7 @@ impl Rebalancer {
         }
         self.started.retain(|id| {
             let Some(ended) = state.migrations.history.get(id) else { return true };
-            self.space_generation = fleet.detector().space_map().generation + FRAMES_TO_SETTLE;
+            self.space_generation = fleet.overview().forecasts.space.generation + FRAMES_TO_SETTLE;
             self.failed = (ended.phase != Phase::Done).then_some(now).or(self.failed);
             false
         });
@@ -176,7 +177,7 @@ impl Rebalancer {
         let view = consensus.view();
         let now = consensus.now();
         let state = &view.state;
-        let full = shedding::nearly_full(state, &fleet.detector(), now);
+        let full = shedding::nearly_full(state, &fleet.overview(), now);
         let (known, searched) = &self.unrelieved;
         let is_known = now < searched + SHED_INTERVAL && full.iter().all(|id| known.contains(id));
         if full.is_empty()
@@ -186,9 +187,9 @@ impl Rebalancer {
         {
             return None;
         }
-        let detector = fleet.detector().clone();
+        let overview = fleet.overview().clone();
         let sizes = |segment| telemetry.stored_bytes(segment);
-        let request = rebalance::plan(state, &detector, now, Goal::Shed, &sizes);
+        let request = rebalance::plan(state, &overview, now, Goal::Shed, &sizes);
         self.unrelieved = (if request.is_some() { Vec::new() } else { full }, now);
         request
     }
@@ -206,7 +207,7 @@ impl Rebalancer {
         let view = consensus.view();
         let now = consensus.now();
         let state = &view.state;
-        let space = Arc::clone(fleet.detector().space_map());
+        let space = Arc::clone(&fleet.overview().forecasts.space);
         let steady = self.servers.1 + config.repair_delay_ms;
         let calm = self.servers.1.max(self.degraded.1) + CALM;
         let goals = [(Goal::Spread, steady), (Goal::FreeSpace, steady), (Goal::EvenOut, calm)];
@@ -228,15 +229,15 @@ impl Rebalancer {
         let due: Vec<_> = due_at(now).map(|&(goal, _)| goal).collect();
         self.scanned = Some((view.revision(), now));
 
-        let detector = fleet.detector().clone();
-        let candidates = fleet::spares(state, &detector, now);
+        let overview = fleet.overview().clone();
+        let candidates = roster::spares(state, &overview, now);
         let stored_bytes = |segment| telemetry.stored_bytes(segment);
         let mut drains = rebalance::blocked_drains(state, &candidates, &stored_bytes);
         drains.extend(erasure::status::blocked_drains(state, &candidates));
         warnings.set(Finding::DrainBlocked, drains);
         warnings.set(Finding::ReplicasShareHost, rebalance::shared_hosts(state));
         warnings.set(Finding::FailureDomainShared, spread::findings(state));
-        let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
+        let blocked = rebalance::filling::blocked(state, &overview, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
         warnings.set(Finding::NodeFilling, blocked);
         if self.is_paused(now, BACKOFF) {
@@ -245,7 +246,7 @@ impl Rebalancer {
         let is_settled = space.generation >= self.space_generation;
         let may_start =
             |goal: &Goal| may_start(state, *goal) && (*goal != Goal::FreeSpace || is_settled);
-        let plan = |goal| rebalance::plan(state, &detector, now, goal, &stored_bytes);
+        let plan = |goal| rebalance::plan(state, &overview, now, goal, &stored_bytes);
         for goal in due.into_iter().filter(may_start) {
             let request = plan(goal);
             if goal == Goal::EvenOut {
@@ -326,7 +327,7 @@ mod tests {
     #[test]
     fn urgent_goals_do_not_wait_for_another_migration() {
         for (reason, expected) in [(Reason::Predicted, true), (Reason::Rebalance, false)] {
-            let Model { mut log, detector, now, .. } = Model::new(4, 1);
+            let Model { mut log, overview, now, .. } = Model::new(4, 1);
             let request = Request {
                 spec: Spec {
                     volume: VolumeId(1),
@@ -340,7 +341,7 @@ mod tests {
                 segments: None,
                 primary: None,
             };
-            let start = request::plan(&log.state, &detector, now, &request, &|_| None).unwrap();
+            let start = request::plan(&log.state, &overview, now, &request, &|_| None).unwrap();
             log.run(Command::Migration(Op::Start(start))).unwrap();
             let found = [Goal::Shed, Goal::Spread, Goal::FreeSpace, Goal::EvenOut]
                 .map(|goal| may_start(&log.state, goal));

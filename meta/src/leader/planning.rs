@@ -9,8 +9,8 @@ use super::absence::AbsenceLeases;
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, group::Group},
-    diagnosis::{Finding, Warnings},
-    health::slowness::Limits,
+    diagnosis::Warnings,
+    fleet::slowness::Limits,
     reports::Fleet,
     schedule::{Planner, Timeouts, plan::plan},
     sync::lock,
@@ -33,7 +33,6 @@ pub(crate) async fn run(
 ) {
     let mut planner = Planner::default();
     let mut leading: Option<u64> = None;
-    let mut has_warned = false;
     let mut moved = consensus.live.watch();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -46,7 +45,7 @@ pub(crate) async fn run(
         if let Some(term) = term.filter(|_| term != leading) {
             tracing::info!(node = consensus.id, term, "became the leader");
             planner = Planner::default();
-            fleet.detector().lead(term, consensus.now());
+            fleet.overview().detector.lead(term, consensus.now());
             lock(absence).lead(term, consensus.now());
         }
         if term.is_none() || leading.is_some_and(|led| Some(led) != term) {
@@ -59,13 +58,8 @@ pub(crate) async fn run(
             let sizes = |segment| telemetry.stored_bytes(segment);
             let commands = {
                 let state = &consensus.view().state;
-                plan(&mut planner, state, fleet.detector(), now, timeouts, &sizes)
+                plan(&mut planner, state, fleet.overview(), now, timeouts, &sizes)
             };
-            let failing = planner.not_rejoining(&consensus.view().state);
-            if has_warned || !failing.is_empty() {
-                has_warned = !failing.is_empty();
-                warnings.set(Finding::NodeNotRejoining, failing);
-            }
             // The next plan must see the result of this one.
             for rejected in consensus.propose_batch(commands).await {
                 tracing::debug!(%rejected, "planned command was rejected");
@@ -99,6 +93,7 @@ mod tests {
     use super::*;
     use crate::{
         consensus::group::simulated::SingleNode,
+        diagnosis::Finding,
         environment::simulated::Simulated,
         raft::live::{Live, View},
         state::command::Command,

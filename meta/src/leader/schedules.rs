@@ -13,7 +13,7 @@ use super::snapshot::{Snapshotter, create};
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings},
-    health::detector::Millis,
+    fleet::Millis,
     schedule::protection::{
         Run, RunKey,
         findings::{Readers, lapses},

@@ -86,7 +86,7 @@ async fn step(
         };
         warnings.set(Finding::ClusterFilling, checks::space::cluster_filling(&map));
         warnings.set(Finding::TierFilling, checks::space::filling_tiers(&map));
-        fleet.detector().set_space_map(map);
+        fleet.overview().forecasts.space = map;
         tracker
     };
     tokio::task::spawn_blocking(publish).await.ok()

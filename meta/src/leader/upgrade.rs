@@ -17,7 +17,7 @@ use super::jobs::await_heartbeats;
 use crate::{
     consensus::{Consensus, Reply},
     diagnosis::{Finding, Problem, Warnings},
-    health::detector::Millis,
+    fleet::Millis,
     reports::Fleet,
     state::{command::Command, outcome::UPGRADE_REMEDY},
 };
@@ -61,7 +61,7 @@ async fn try_raise(consensus: &Consensus, fleet: &Fleet) -> Reply<Vec<Problem>> 
     if !consensus.live.awaits_raise() {
         return Ok(Vec::new());
     }
-    fleet.detector().lead(term, consensus.now());
+    fleet.overview().detector.lead(term, consensus.now());
     // A server that stays silent does not block the raise, so the timeout is no error.
     timeout(HEARTBEAT_TIMEOUT, await_heartbeats(consensus, fleet)).await.unwrap_or_default();
     let mut processes = meta_levels(consensus, |_| true).await;
@@ -72,7 +72,7 @@ async fn try_raise(consensus: &Consensus, fleet: &Fleet) -> Reply<Vec<Problem>> 
     let blockers = blockers(MetaId(consensus.id), is_restoring, &processes);
     if blockers.is_empty() {
         // The other loops start as soon as the raise is applied.
-        fleet.detector().await_conversions(consensus.now() + CONVERSION_MS);
+        fleet.overview().detector.heartbeats.await_conversions(consensus.now() + CONVERSION_MS);
         consensus.propose(Command::RaiseFeatureLevel { level: OLDEST }).await?;
         tracing::info!(level = OLDEST, "raised the feature level of an older cluster");
     }
@@ -101,11 +101,11 @@ async fn meta_levels(
 pub(crate) fn server_levels(consensus: &Consensus, fleet: &Fleet) -> Vec<ProcessLevel> {
     let view = consensus.view();
     let now = consensus.now();
-    let detector = fleet.detector();
+    let overview = fleet.overview();
     let levels = view.state.servers.iter().map(|(&id, row)| {
         // Ignore a heartbeat from before the server's restart, because that process may have run another release.
-        let beat = detector.beat(id).filter(|beat| beat.run == row.run);
-        let beat = beat.filter(|_| !detector.judge_last_run(id, now).is_dead());
+        let beat = overview.detector.beat(id).filter(|beat| beat.run == row.run);
+        let beat = beat.filter(|_| !overview.detector.heartbeats.judge_last_run(id, now).is_dead());
         let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
         ProcessLevel { name: id.to_string(), supported_level }
     });

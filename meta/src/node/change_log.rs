@@ -10,8 +10,12 @@ use tidewater_proto::{health::LISTED_MAX, ids::ServerId};
 
 use super::metrics::MetaMetrics;
 use crate::{
-    consensus::Consensus, diagnosis::Finding, health::detector::Liveness, leader::health::Reviewer,
-    reports::Fleet, schedule::fleet, state::rows::EventRow,
+    consensus::Consensus,
+    diagnosis::Finding,
+    fleet::{Liveness, Statuses},
+    leader::health::Reviewer,
+    reports::Fleet,
+    state::rows::EventRow,
 };
 
 const TICK: Duration = Duration::from_secs(1);
@@ -69,14 +73,15 @@ fn names<'a>(servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
 
 impl Logged {
     fn servers(&mut self, consensus: &Consensus, fleet: &Fleet) {
-        let liveness = fleet::liveness(&consensus.view().state, &fleet.detector(), consensus.now());
-        let is_down = |id: &&ServerId| matches!(liveness[id], Liveness::Dead { .. });
-        let down: BTreeSet<_> = liveness.keys().filter(is_down).copied().collect();
+        let all =
+            Statuses::of_all(&consensus.view().state, &fleet.overview().detector, consensus.now());
+        let down =
+            all.iter().filter(|(_, status)| matches!(status.liveness, Liveness::Dead { .. }));
+        let down: BTreeSet<_> = down.map(|(id, _)| id).collect();
         if let Some(servers) = names(down.difference(&self.down)) {
             tracing::warn!(%servers, "chunkservers are down");
         }
-        if let Some(servers) =
-            names(self.down.difference(&down).filter(|s| liveness.contains_key(s)))
+        if let Some(servers) = names(self.down.difference(&down).filter(|s| all.0.contains_key(s)))
         {
             tracing::info!(%servers, "chunkservers are up");
         }

@@ -7,10 +7,10 @@ use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::{
     consensus::Consensus,
-    health::detector::{Detector, Liveness},
+    fleet::Liveness,
     raft::Metrics,
     reports::Fleet,
-    schedule::erasure::status,
+    schedule::{Overview, erasure::status},
     telemetry::Telemetry,
 };
 
@@ -67,13 +67,14 @@ impl MetaMetrics {
         let now = consensus.now();
         let view = consensus.view();
         let state = &view.state;
-        let detector = is_leader.then(|| fleet.detector());
-        let alive = |detector: &Detector| {
-            let judged = state.servers.iter().map(|(&id, _)| detector.judge(id, now));
+        let overview = is_leader.then(|| fleet.overview());
+        let alive = |overview: &Overview| {
+            let judged = state.servers.iter().map(|(&id, _)| overview.detector.judge(id, now));
             judged.filter(|liveness| *liveness == Liveness::Alive).count() as u64
         };
-        let waiting = |detector: &Detector| {
-            let dead = |server| matches!(detector.judge(server, now), Liveness::Dead { .. });
+        let waiting = |overview: &Overview| {
+            let dead =
+                |server| matches!(overview.detector.judge(server, now), Liveness::Dead { .. });
             let dead: BTreeSet<_> =
                 state.servers.iter().map(|(&id, _)| id).filter(|&id| dead(id)).collect();
             let segments = dead.iter().flat_map(|&server| state.index.on_server(server));
@@ -82,11 +83,11 @@ impl MetaMetrics {
                 records.filter(|record| record.awaited(|id| dead.contains(&id)).is_some());
             blocked.map(|record| record.segment).collect::<BTreeSet<_>>()
         };
-        let mut waiting: BTreeSet<_> = detector.as_deref().map(waiting).unwrap_or_default();
+        let mut waiting: BTreeSet<_> = overview.as_deref().map(waiting).unwrap_or_default();
         let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
         waiting.extend(unsettled().filter(|r| !r.is_active()).map(|r| r.segment));
         let trashed = state.index.trashed.len();
-        let is_up = |id| detector.as_ref().is_none_or(|d| !d.judge(id, now).is_dead());
+        let is_up = |id| overview.as_ref().is_none_or(|d| !d.detector.judge(id, now).is_dead());
         let (bases_degraded, bases_unreadable) = status::count_degraded(state, is_up);
         Self {
             term: raft.current_term,
@@ -96,7 +97,7 @@ impl MetaMetrics {
             is_leader,
             snapshot: raft.snapshot.map_or(0, |log_id| log_id.index),
             servers: state.servers.len() as u64,
-            servers_alive: detector.as_deref().map(alive),
+            servers_alive: overview.as_deref().map(alive),
             volumes: (state.volumes.len() - trashed) as u64,
             volumes_trashed: trashed as u64,
             attachments: state.attachments.len() as u64,

@@ -236,7 +236,7 @@ impl MetaNode {
         &self,
     ) -> impl Fn() -> Vec<(&'static str, String, Duration)> + Send + Sync + 'static {
         self.source(|node| {
-            let map = Arc::clone(node.fleet.detector().space_map());
+            let map = Arc::clone(&node.fleet.overview().forecasts.space);
             let times = map.usages.iter().filter_map(|(scope, &usage)| {
                 let (kind, name) = scope.labels();
                 Some((kind, name, map.time_to_full(usage)?))

@@ -9,9 +9,7 @@ use tokio::{
 };
 
 use super::succession::hand_over;
-use crate::{
-    config::MetaConfig, consensus::Consensus, health::detector::Millis, leader::witnesses,
-};
+use crate::{config::MetaConfig, consensus::Consensus, fleet::Millis, leader::witnesses};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A witness that has led for this long starts again with the shortest wait.

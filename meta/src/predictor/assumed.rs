@@ -39,7 +39,7 @@ impl Assumed {
         let unmeasured = servers.filter(|(_, gauge)| gauge.estimate.basis == Basis::Assumed);
 
         let is_copy = !decision.is_handover();
-        let reader = sources.detector.readers.get(decision.volume);
+        let reader = sources.overview.forecasts.readers.get(decision.volume);
         let host = reader.and_then(|reader| reader.locations().find(|at| at.host == decision.host));
         // As in the decision's distances, a copy counts the nearest member, and a handover the primary.
         let is_implied = |members: &[ServerId]| {

@@ -130,7 +130,7 @@ impl Occasion<'_> {
         proximity: Option<Proximity>,
     ) -> Option<Op> {
         let recommendation = self.recommend(proposal, model, proximity);
-        let Sources { live, detector, now, wall_ms, stored_bytes, .. } = *self.sources;
+        let Sources { live, overview, now, wall_ms, stored_bytes, .. } = *self.sources;
         let state = &live.read().state;
         if recommendation.is_handover() {
             let is_repeated = state.has_shadowed_handover(recommendation.volume, wall_ms);
@@ -138,7 +138,7 @@ impl Occasion<'_> {
         }
         match request::plan(
             state,
-            detector,
+            overview,
             now,
             &request(state, &recommendation, ACTOR),
             stored_bytes,

@@ -71,7 +71,7 @@ pub(super) fn plan(
         let wall_ms = sources.wall_ms;
         let mut relieved = relieved(state, input, sources);
         let is_open = openness(state, wall_ms);
-        for (id, reader) in sources.detector.readers.followed() {
+        for (id, reader) in sources.overview.forecasts.readers.followed() {
             let Ok(volume) = input.volumes.binary_search(&id) else { continue };
             if !is_open(id) {
                 held.extend(hold(input, volume, reader).map(|hold| (volume, hold)));
@@ -177,7 +177,7 @@ fn relieved(
     let wall_ms = sources.wall_ms;
     let cooldown_ms = state.predict_settings().cooldown_ms;
     let mut relieved = BTreeMap::<_, BTreeSet<_>>::new();
-    for (segment, &at_ms) in &sources.detector.moved_by_operator {
+    for (segment, &at_ms) in &sources.overview.moved_by_operator {
         if elapsed_ms(at_ms, wall_ms) < cooldown_ms {
             let pairs = (0..input.servers.len() as u32).map(|server| (segment.index, server));
             relieved.entry(segment.volume).or_default().extend(pairs);
@@ -216,7 +216,7 @@ impl Present<'_> {
             let state = &sources.live.read().state;
             let settings = state.predict_settings();
             let is_open = openness(state, sources.wall_ms);
-            let mut readers = sources.detector.readers.followed();
+            let mut readers = sources.overview.forecasts.readers.followed();
             // The planner's input covers all active segments, so it is built only if a move is possible.
             let has_reason = |(id, reader): (_, &Reader)| {
                 reader.changed_ms >= since_ms

@@ -19,13 +19,10 @@ use tidewater_proto::{
 
 use super::gauges::Gauge;
 use crate::{
-    health::{
-        detector::{Detector, Liveness, Millis},
-        load_map::VolumePeak,
-        readers::Location,
-    },
+    fleet::{Liveness, Millis},
+    health::{load_map::VolumePeak, readers::Location},
     raft::live::Live,
-    schedule::{fleet, migration::request::usable_bytes, placement::Needs},
+    schedule::{Overview, migration::request::usable_bytes, placement::Needs, roster},
     state::{
         ClusterState,
         index::is_settled,
@@ -50,7 +47,7 @@ const SPARE_FILL: f64 = 0.7;
 /// Everything but the load that the planner's view is built from.
 pub(crate) struct Sources<'a> {
     pub(crate) live: &'a Live,
-    pub(crate) detector: &'a Detector,
+    pub(crate) overview: &'a Overview,
     pub(crate) now: Millis,
     pub(crate) wall_ms: u64,
     pub(crate) stored_bytes: &'a dyn Fn(SegmentId) -> Option<u64>,
@@ -136,9 +133,9 @@ fn servers(
     sources: &Sources<'_>,
     gauges: &BTreeMap<ServerId, Gauge>,
 ) -> Input {
-    let detector = sources.detector;
+    let overview = sources.overview;
     let now = sources.now;
-    let candidates = fleet::candidates(state, detector, now).into_iter();
+    let candidates = roster::candidates(state, overview, now).into_iter();
     let candidates: BTreeMap<_, _> = candidates.map(|c| (c.server, c)).collect();
     let reserved = state.reserved_bytes();
     let own_host = Needs::of(state).own_host;
@@ -154,7 +151,7 @@ fn servers(
         let place = &row.topology;
         let gauge = gauges.get(&id).unwrap_or(&unknown);
         let has_host = own_host && !place.host.is_empty();
-        let free = usable_bytes(row, detector).saturating_sub(*reserved.get(&id).unwrap_or(&0));
+        let free = usable_bytes(row, overview).saturating_sub(*reserved.get(&id).unwrap_or(&0));
         let running = state.migrations.running.values();
         let involved = running.filter(|m| m.sources.contains(&id) || m.destinations.contains(&id));
         input.servers.push(id);
@@ -169,14 +166,15 @@ fn servers(
             proven: gauge.proven(),
             free_bytes: if candidate.is_some_and(|c| c.low) { 0 } else { free },
             spare_bytes: candidate.filter(|c| !c.filling).map_or(0, |c| {
-                let taken =
-                    c.used_bytes() + reserved.get(&id).unwrap_or(&0) + detector.reserved(id);
+                let taken = c.used_bytes()
+                    + reserved.get(&id).unwrap_or(&0)
+                    + overview.reservations.of_jobs(id);
                 ((SPARE_FILL * c.capacity_bytes as f64) as u64).saturating_sub(taken)
             }),
             // A server that does not report its load would look idle.
             accepting: candidate.is_some_and(|c| !c.slow && !c.unstable)
                 && gauge.estimate.utilisation.is_some()
-                && detector.judge(id, now) == Liveness::Alive,
+                && overview.detector.judge(id, now) == Liveness::Alive,
             migrations: involved.count() as u32,
         });
     }
@@ -245,7 +243,7 @@ impl Builder<'_> {
                 p99: slo.p99_us.map(|micros| micros as f64 / 1e6),
                 met: meets(slo),
             });
-            if let Some(reader) = self.sources.detector.readers.get(row.id) {
+            if let Some(reader) = self.sources.overview.forecasts.readers.get(row.id) {
                 volume.distances = self.input.distances(&reader.location);
             }
         }
@@ -290,7 +288,7 @@ impl Builder<'_> {
                 bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
                 fixed: intent.is_some()
                     || !is_settled(record)
-                    || self.sources.detector.clients.links().pins(row.id)
+                    || self.sources.overview.detector.clients.links().pins(row.id)
                     || self.cooling_down.contains(&record.segment),
                 ..Segment::default()
             });

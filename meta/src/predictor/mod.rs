@@ -73,9 +73,7 @@ use tidewater_proto::{
 use self::{
     curves::Curves, models::Models, monitor::Monitor, published::Published, schedule::Schedule,
 };
-use crate::{
-    health::detector::Millis, state::predict::INTERVALS_MS, sync::lock, telemetry::Estimates,
-};
+use crate::{fleet::Millis, state::predict::INTERVALS_MS, sync::lock, telemetry::Estimates};
 
 pub(crate) use self::tasks::{Loops, run};
 

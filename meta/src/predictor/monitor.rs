@@ -108,12 +108,15 @@ impl Monitor {
             let state = &sources.live.read().state;
             self.gauges.observe(state, frame, &self.forecast);
             self.strain.observe(state, frame, &self.gauges);
-            self.ledger.record(state, frame, &self.gauges, &sources.detector.readers);
+            self.ledger.record(state, frame, &self.gauges, &sources.overview.forecasts.readers);
             let tally = self.tally.record(state, frame, &self.gauges, &self.forecast);
             let decides = leads && decide::is_possible(state);
             if decides {
-                reaction.commands =
-                    self.ledger.settlements(state, frame.time_ms, &sources.detector.readers);
+                reaction.commands = self.ledger.settlements(
+                    state,
+                    frame.time_ms,
+                    &sources.overview.forecasts.readers,
+                );
                 reaction.commands.extend(tally);
             }
             let acts = decides && state.predict_settings().mode != Mode::Off;

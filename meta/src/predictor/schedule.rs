@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tidewater_predict::balancer::Troughs;
 use tidewater_proto::{ids::ServerId, rpc};
 
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// Troughs per heartbeat reply.
 const TROUGHS_MAX: usize = 8;

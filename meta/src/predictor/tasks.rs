@@ -101,10 +101,10 @@ where
 }
 
 fn with_sources<T>(loops: &Loops, work: impl FnOnce(&Sources<'_>) -> T) -> T {
-    let detector = loops.fleet.detector().clone();
+    let overview = loops.fleet.overview().clone();
     work(&Sources {
         live: &loops.consensus.live,
-        detector: &detector,
+        overview: &overview,
         now: loops.consensus.now(),
         wall_ms: loops.consensus.wall_ms(),
         stored_bytes: &|segment| loops.telemetry.stored_bytes(segment),
@@ -183,7 +183,7 @@ impl Watch {
 
 /// Publishes the present reader of each volume.
 fn locate_readers(loops: &Loops) {
-    let earlier = Arc::clone(&loops.fleet.detector().readers);
+    let earlier = Arc::clone(&loops.fleet.overview().forecasts.readers);
     let consensus = &loops.consensus;
     let term = consensus.led_term();
     let state = &consensus.view().state;
@@ -194,12 +194,12 @@ fn locate_readers(loops: &Loops) {
         standbys: standbys.unwrap_or_default(),
     };
     if let Some(readers) = earlier.refreshed(state, &seen, loops.telemetry.round_trips_version()) {
-        loops.fleet.detector().readers = Arc::new(readers);
+        loops.fleet.overview().forecasts.readers = Arc::new(readers);
     }
 }
 
 fn is_pursuing(loops: &Loops) -> bool {
-    let readers = Arc::clone(&loops.fleet.detector().readers);
+    let readers = Arc::clone(&loops.fleet.overview().forecasts.readers);
     let wall_ms = loops.consensus.wall_ms();
     readers.followed().any(|(_, reader)| reader.changed_ms.abs_diff(wall_ms) < PURSUIT_MS)
 }
@@ -239,7 +239,7 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
     let utilisations =
         gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
     lock(&predictor.schedule).measure(&utilisations, loops.consensus.now());
-    let readers = Arc::clone(&loops.fleet.detector().readers);
+    let readers = Arc::clone(&loops.fleet.overview().forecasts.readers);
     let local = frame.volumes.keys().filter_map(|&id| Some((id, frame.local_reads(&readers, id)?)));
     *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect() };
     loops.warnings.set(Finding::NodeSaturated, monitor.strain.saturated());
@@ -247,7 +247,7 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
         .warnings
         .set(Finding::SloViolated, monitor.strain.violated(&loops.consensus.view().state));
     if let Some(map) = reaction.load_map {
-        loops.fleet.detector().set_load_map(map);
+        loops.fleet.overview().forecasts.headroom.set_map(map);
     }
     reaction.commands
 }
@@ -319,7 +319,7 @@ fn plan(loops: &Loops, models: &mut Models, leads: bool) -> Vec<Op> {
         let commands = round.commands(sources, models, &monitor.gauges);
         monitor.gauges.period_ms = round.period_ms;
         let map = monitor.set_forecast(round.into_load_map());
-        loops.fleet.detector().set_load_map(map);
+        loops.fleet.overview().forecasts.headroom.set_map(map);
         commands
     })
 }

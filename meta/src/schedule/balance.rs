@@ -12,10 +12,8 @@ use tidewater_proto::{
 
 use super::{Command, World, change_set, handover};
 use crate::{
-    health::{
-        detector::{Liveness, Millis},
-        headroom::Part,
-    },
+    fleet::{Liveness, Millis},
+    health::headroom::Part,
     state::rows::ServerRow,
 };
 
@@ -54,14 +52,16 @@ impl Balance {
                 && state.segment(segment).is_some_and(|r| lacks_copies(r))
         };
         let is_calm = !unsettled.iter().copied().any(is_troubled)
-            && world.servers.values().all(|l| matches!(l, Liveness::Alive | Liveness::Dead { .. }));
+            && world.servers.iter().all(|(_, status)| {
+                matches!(status.liveness, Liveness::Alive | Liveness::Dead { .. })
+            });
         let since = *self.calm_since.get_or_insert(world.now);
         if !is_calm {
             self.calm_since = None;
         }
         if self.given.is_some_and(is_troubled) {
             self.given = None;
-            if world.servers.values().all(|l| *l == Liveness::Alive) {
+            if world.servers.iter().all(|(_, status)| status.liveness == Liveness::Alive) {
                 // Every server is alive, so the new primary probably cannot reach the other members.
                 self.due = world.now + AFTER_TROUBLE;
             }
@@ -88,12 +88,12 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
     let leads = |server: ServerId| world.state.index.load(server).primaries;
     let is_there = |server: &ServerId| {
         let row = world.state.servers.get(server);
-        world.servers.get(server) == Some(&Liveness::Alive)
+        world.liveness(*server) == Liveness::Alive
             && !row.is_some_and(ServerRow::gives_away)
-            && !world.unstable.contains(server)
+            && !world.servers[*server].probation.is_unstable()
             && world.state.maintenance_ms(*server).is_none()
     };
-    let mut servers: Vec<_> = world.servers.keys().copied().filter(is_there).collect();
+    let mut servers: Vec<_> = world.servers.live().filter(is_there).collect();
     servers.sort_by_key(|server| Reverse(leads(*server)));
     let least = servers.last().map(|server| leads(*server))?;
     let is_less = |few: u32, many: u32| few + SPREAD.max(few / 4) <= many;

@@ -5,10 +5,7 @@ use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::placement::{self, Candidate, Needs, NoPlacement};
 use crate::{
-    health::{
-        detector::{Detector, Liveness, Millis},
-        sides::Reach,
-    },
+    fleet::{Detector, Liveness, Millis, assess, paths::sides::Reach},
     state::ClusterState,
 };
 
@@ -22,9 +19,9 @@ pub(crate) fn prepare(
     volume: VolumeId,
     now: Millis,
 ) -> bool {
-    let mut is_ready = !state.servers.keys().any(|&server| {
-        detector.paths.is_unprobed(server) && detector.judge(server, now) == Liveness::Alive
-    });
+    let mut statuses = state.servers.values().map(|row| assess(row, detector, now));
+    let mut is_ready =
+        !statuses.any(|status| status.reach.is_unprobed && status.liveness == Liveness::Alive);
     for server in detector.paths.picture().divided().into_iter().take(QUESTIONS_MAX) {
         if detector.sides.reach(state, (volume, server)).is_none() {
             detector.sides.ask((volume, server), now);

@@ -3,125 +3,97 @@
 
 use std::{collections::BTreeSet, ops::DerefMut, sync::Arc};
 
-use tidewater_proto::ids::{ReplicaId, SegmentId, VolumeId};
+use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use crate::{
-    health::detector::{Detector, Millis},
-    schedule::{Planner, Timeouts, World, fleet, pauses::Pauses},
-    state::{ClusterState, apply::batch, command::Command, size::Sizes},
+    fleet::{Millis, Statuses},
+    schedule::{Overview, Planner, Timeouts, World, roster},
+    state::{
+        ClusterState,
+        apply::batch,
+        command::{Command, UpdateServer},
+        size::Sizes,
+    },
 };
 
-/// Returns the commands to propose now. Releases the detector before planning, so that heartbeats are not
+/// Returns the commands to propose now. Releases the overview before planning, so that heartbeats are not
 /// blocked.
 pub(crate) fn plan(
     planner: &mut Planner,
     state: &ClusterState,
-    mut detector: impl DerefMut<Target = Detector>,
+    mut overview: impl DerefMut<Target = Overview>,
     now: Millis,
     timeouts: Timeouts,
     sizes: Sizes<'_>,
 ) -> Vec<Command> {
-    detector.tick(now);
-    let servers = fleet::liveness(state, &detector, now);
-    let live = servers.iter().filter(|(_, liveness)| !liveness.is_dead()).map(|(&id, _)| id);
-    detector.paths.review(state, &live.collect(), now);
-    let picture = &Arc::clone(detector.paths.picture());
-    for link in planner.repair.questions.drain(..) {
-        detector.sides.ask(link, now);
+    hand_over(planner, state, &mut overview, now);
+    let detector = &mut overview.detector;
+    detector.review(state, &mut planner.probation, now);
+    let servers = Statuses::of_all(state, detector, now);
+    let mut commands = Vec::new();
+    if state.restoring().is_none() {
+        for (server, slow) in detector.compare_speeds(state, &servers, &timeouts.slow, now) {
+            let update = UpdateServer { slow: Some(slow), ..UpdateServer::of(server) };
+            commands.push(Command::UpdateServer(update));
+        }
     }
-    detector.sides.review(state, !picture.is_clear(), now);
-    let sides = &detector.sides.clone();
-    if !detector.awaited_space.is_empty() {
-        planner.repair.evictions.ample = fleet::with_ample_room(state, &detector);
-    }
-    for (segment, server) in std::mem::take(&mut detector.awaited_space) {
-        planner.repair.evictions.request(segment, server, now);
-    }
-    // This runs ten times per second, so skip building candidates when nothing needs repair.
-    let gives_away = || state.servers.iter().any(|(_, row)| row.gives_away());
-    let coded = &state.index.erasure;
-    let is_down = |server| servers.get(&server).is_some_and(|liveness| liveness.is_dead());
-    let lacks_fragments = || !coded.unsettled.is_empty() || coded.servers().any(is_down);
-    let pauses = &time_pauses(planner, state, &detector, now);
-    let is_unsettled =
-        !state.index.unsettled.is_empty() || !picture.is_clear() || !pauses.servers.is_empty();
-    let spares = if is_unsettled || gives_away() || lacks_fragments() {
-        fleet::spares(state, &detector, now)
-    } else {
-        Vec::new()
-    };
-    let edges = detector.edges(now, timeouts.slow.factor);
-    let servers_of = state.servers.iter().map(|(&id, _)| id);
-    let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
-    let is_sick = |&id: &_| {
-        !is_down(id) && detector.beat(id).is_some_and(|beat| !beat.health.sick_disks.is_empty())
-    };
-    let sick = servers.keys().copied().filter(is_sick).collect();
-    let unstable = &detector.unstable();
     let mut activations = Vec::new();
     let mut unreadable = BTreeSet::new();
-    for &id in servers.keys() {
+    for (id, status) in servers.iter() {
         let Some(health) = detector.beat(id).map(|beat| &beat.health) else { continue };
         activations.extend(health.activations.iter().map(|&progress| (id, progress)));
-        let chunks = health.unreadable.iter().filter(|_| !is_down(id));
+        let chunks = health.unreadable.iter().filter(|_| status.is_up());
         unreadable
             .extend(chunks.map(|at| SegmentId { volume: VolumeId(at.volume), index: at.index }));
     }
-    for transfer in planner.transfers.drain(..) {
-        detector.headroom_mut().record(transfer);
-    }
-    let headroom = &detector.headroom().clone();
-    let readers = &Arc::clone(&detector.readers);
-    let restarts = &detector.restarts().clone();
-    detector.clients.review(state, now);
+    let picture = &Arc::clone(detector.paths.picture());
+    let sides = &detector.sides.clone();
     let links = &detector.clients.links().clone();
-    drop(detector);
-    let servers = &servers;
-    let spares = spares.as_slice();
-    let edges = edges.as_slice();
-    let world = World {
+    // This runs ten times per second, so skip building candidates when nothing needs repair.
+    let coded = &state.index.erasure;
+    let needs_spares = !state.index.unsettled.is_empty()
+        || !picture.is_clear()
+        || state
+            .servers
+            .values()
+            .any(|row| row.gives_away() || !servers[row.id].disks.paused.is_empty())
+        || !coded.unsettled.is_empty()
+        || coded.servers().any(|id| servers[id].liveness.is_dead());
+    let spares = if needs_spares { roster::spares(state, &overview, now) } else { Vec::new() };
+    let forecasts = overview.forecasts.clone();
+    drop(overview);
+    commands.extend(planner.plan(&World {
         state,
         servers,
-        restarts,
         links,
         picture,
         sides,
         unreadable: &unreadable,
-        spares,
+        spares: &spares,
         now,
         timeouts,
-        edges,
-        low: &low,
-        sick: &sick,
-        pauses,
-        unstable,
         activations: &activations,
-        headroom,
-        readers,
+        headroom: &forecasts.headroom,
+        readers: &forecasts.readers,
         sizes,
-    };
-    batch::pack(&planner.plan(&world))
+    }));
+    batch::pack(&commands)
 }
 
-fn time_pauses(
-    planner: &mut Planner,
-    state: &ClusterState,
-    detector: &Detector,
-    now: Millis,
-) -> Pauses {
-    let live = state.servers.keys().filter(|&&id| !detector.judge(id, now).is_dead());
-    let paused = live.flat_map(|&server| {
-        let replicas =
-            detector.beat(server).into_iter().flat_map(|beat| &beat.health.paused_replicas);
-        replicas.map(move |&replica| (server, ReplicaId(replica)))
-    });
-    planner.pauses.update(paused, now);
-    let marked = state.servers.iter().filter(|(_, row)| row.slow);
-    let slow_for = marked.map(|(&id, row)| {
-        (id, planner.slowness.get(&row.tier()).map_or(0, |slowness| slowness.slow_for(id)))
-    });
-    planner.pauses.slow_for = slow_for.collect();
-    planner.pauses.clone()
+/// Exchanges what the previous plan and the request handlers have left for each other.
+fn hand_over(planner: &mut Planner, state: &ClusterState, overview: &mut Overview, now: Millis) {
+    for link in planner.repair.questions.drain(..) {
+        overview.detector.sides.ask(link, now);
+    }
+    for transfer in planner.transfers.drain(..) {
+        overview.forecasts.headroom.record(transfer);
+    }
+    if !overview.reservations.awaited_space.is_empty() {
+        planner.repair.evictions.ample = roster::with_ample_room(state, overview, now);
+    }
+    for (segment, server) in std::mem::take(&mut overview.reservations.awaited_space) {
+        planner.repair.evictions.request(segment, server, now);
+    }
 }
 
 #[cfg(test)]
@@ -130,9 +102,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        health::{detector::Heartbeat, slowness::Limits},
-        schedule::pauses::BLOCKING_PAUSE_MAX,
-        state::command::{LearnerSource, UpdateServer},
+        fleet::{Heartbeat, slowness::Limits},
+        schedule::world::BLOCKING_PAUSE_MAX,
+        state::command::LearnerSource,
         testing::{World as Log, record},
     };
 
@@ -147,7 +119,7 @@ mod tests {
             let mut log = Log::new(3);
             log.state.put_segment(record(&[1, 2]));
             log.run(Command::UpdateServer(update.clone())).expect("accepted");
-            let mut detector = Detector::new(1_000, 0);
+            let mut overview = Overview::new(1_000, 0);
             let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
             let timeouts = Timeouts {
                 dead_after: 1_000,
@@ -159,8 +131,10 @@ mod tests {
             let mut planner = Planner::default();
             let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));
             let copies_at = (0..10_000).step_by(100).find(|&now| {
-                (1..=3).for_each(|id| detector.heard(ServerId(id), now, Heartbeat::default()));
-                plan(&mut planner, &log.state, &mut detector, now, timeouts, &|_| None)
+                (1..=3).for_each(|id| {
+                    overview.detector.heard(ServerId(id), now, Heartbeat::default())
+                });
+                plan(&mut planner, &log.state, &mut overview, now, timeouts, &|_| None)
                     .iter()
                     .any(to_third)
             });

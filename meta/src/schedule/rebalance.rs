@@ -30,14 +30,13 @@ use super::{
     repair::write_room,
 };
 use crate::{
+    fleet::{Millis, paths::clients::Links},
     health::{
-        clients::Links,
-        detector::{Detector, Millis},
         headroom::{Headroom, Part, Transfer},
         readers::Readers,
         space::{CLUSTER_HORIZON, Scope, SpaceMap, Usage},
     },
-    schedule::fleet,
+    schedule::{Overview, roster},
     state::{
         ClusterState,
         domains::shared_domains,
@@ -115,22 +114,22 @@ fn replaced(record: &SegmentRecord, from: ServerId, to: ServerId) -> Vec<ServerI
 /// The next rebalancing migration, if one would help.
 pub(crate) fn plan(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     goal: Goal,
     stored_bytes: Sizes<'_>,
 ) -> Option<Request> {
-    let mut round = Round::new(state, detector, now, goal, stored_bytes)?;
+    let mut round = Round::new(state, overview, now, goal, stored_bytes)?;
     let search = |round: &mut Round<'_>, cold_only: bool| {
         let mut volumes = state.volumes.iter().map(|(&id, _)| id);
         volumes.find_map(|volume| round.volume(volume, cold_only))
     };
-    let has_load = !detector.load_map().volumes.is_empty();
+    let has_load = !overview.forecasts.headroom.map().volumes.is_empty();
     match goal {
-        Goal::Shed => shedding::plan(&mut round, detector, now),
+        Goal::Shed => shedding::plan(&mut round, overview, now),
         Goal::Spread => search(&mut round, false),
         Goal::FreeSpace => filling::plan(&mut round),
-        Goal::EvenOut => shedding::plan(&mut round, detector, now)
+        Goal::EvenOut => shedding::plan(&mut round, overview, now)
             .or_else(|| has_load.then(|| search(&mut round, true)).flatten())
             .or_else(|| search(&mut round, false)),
     }
@@ -168,29 +167,29 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(
         state: &'a ClusterState,
-        detector: &'a Detector,
+        overview: &'a Overview,
         now: Millis,
         goal: Goal,
         stored_bytes: Sizes<'a>,
     ) -> Option<Self> {
-        let space = detector.space_map();
+        let space = &overview.forecasts.space;
         let reserved = state.reserved_bytes();
         let rebuilding = rebuilding_bytes(state, stored_bytes);
         let mut servers = BTreeMap::new();
-        let candidates = fleet::candidates(state, detector, now);
+        let candidates = roster::candidates(state, overview, now);
         for mut candidate in candidates.into_iter().filter(|c| !c.slow) {
             let row = state.servers.get(&candidate.server)?;
             let [migrating, rebuilding] =
                 [&reserved, &rebuilding].map(|all| all.get(&row.id).copied().unwrap_or_default());
             candidate.take(0, rebuilding);
             let is_closed = candidate.low || candidate.unstable;
-            let usable = if is_closed { 0 } else { usable_bytes(row, detector) };
+            let usable = if is_closed { 0 } else { usable_bytes(row, overview) };
             let server = Server {
                 row,
                 candidate,
                 free_bytes: usable
                     .saturating_sub(migrating + rebuilding)
-                    .saturating_sub(detector.reserved(row.id)),
+                    .saturating_sub(overview.reservations.of_jobs(row.id)),
                 usage: space.usage(Scope::Server(row.id)).with(migrating, 0.0),
             };
             servers.insert(row.id, server);
@@ -200,11 +199,11 @@ impl<'a> Round<'a> {
             goal,
             needs: Needs::of(state),
             domains: Domains::of(state),
-            links: detector.clients.links(),
-            readers: &detector.readers,
+            links: overview.detector.clients.links(),
+            readers: &overview.forecasts.readers,
             stored_bytes,
             space,
-            headroom: detector.headroom().clone(),
+            headroom: overview.forecasts.headroom.clone(),
             servers,
             by_load: Vec::new(),
         };
@@ -460,12 +459,12 @@ mod tests {
     fn settle(model: &mut Model, goal: Goal) -> Vec<u32> {
         for _ in 0..10 {
             let state = &model.log.state;
-            let detector = &model.detector;
+            let overview = &model.overview;
             let now = model.now;
-            let Some(request) = plan(state, detector, now, goal, &|_| None) else {
+            let Some(request) = plan(state, overview, now, goal, &|_| None) else {
                 return state.servers.iter().map(|(&id, _)| state.index.load(id).copies).collect();
             };
-            let start = request::plan(state, detector, now, &request, &|_| None).unwrap();
+            let start = request::plan(state, overview, now, &request, &|_| None).unwrap();
             model.log.run(Command::Migration(Op::Start(start))).unwrap();
             (0..25).for_each(|_| model.tick());
         }

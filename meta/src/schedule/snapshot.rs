@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::detector::Millis,
+    fleet::Millis,
     state::{
         ClusterState,
         command::Command,

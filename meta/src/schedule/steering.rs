@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{SegmentId, ServerId};
 
-use super::{fleet::placing, placement::Candidate};
+use super::{placement::Candidate, roster::placing};
 use crate::{
-    health::{
-        detector::Detector,
-        headroom::{Heat, Part},
-    },
+    health::headroom::{Heat, Part},
+    schedule::Overview,
     state::ClusterState,
 };
 
@@ -24,7 +22,7 @@ const PRIMARIES_PERCENT_MAX: u32 = 40;
 /// Sets the heat of `candidates` for the new `segment`. Without `by_load`, clears their present load instead.
 pub(crate) fn steer(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     segment: SegmentId,
     candidates: &mut [Candidate],
     by_load: bool,
@@ -35,7 +33,7 @@ pub(crate) fn steer(
         }
         return;
     }
-    let headroom = detector.headroom();
+    let headroom = &overview.forecasts.headroom;
     for candidate in candidates.iter_mut() {
         candidate.heat = headroom.heat_with(segment, Part::Writes, candidate.server);
         candidate.primary_heat = headroom.heat_with(segment, Part::Both, candidate.server);
@@ -64,7 +62,7 @@ pub(crate) fn steer(
             *primaries += u32::from(member.replica == record.primary);
         }
     }
-    for (_, servers) in placing(state, detector).filter(|(other, _)| other.volume == segment.volume)
+    for (_, servers) in placing(state, overview).filter(|(other, _)| other.volume == segment.volume)
     {
         neighbours += 1;
         for (position, &server) in servers.iter().enumerate() {

@@ -26,28 +26,26 @@ use tidewater_proto::{
 };
 
 use super::{
-    pauses::Pauses,
     placement::Candidate,
-    repair::{
-        learners::LOW_SPACE_DELAYS, rejoin_backoff::RejoinBackoff, spares::LEARNERS_PER_SERVER_MAX,
-        suspects,
-    },
+    repair::{learners::LOW_SPACE_DELAYS, spares::LEARNERS_PER_SERVER_MAX, suspects},
     trash::TRASH_RECORD_MS,
     *,
 };
 use crate::{
+    fleet::{
+        Liveness, Millis, ServerStatus, Statuses,
+        paths::{Picture, clients::Links, sides::Sides},
+        slowness::Limits,
+    },
     health::{
-        clients::Links,
-        detector::{Liveness, Millis},
         headroom::{Headroom, Heat},
-        paths::Picture,
         readers::Readers,
-        restarts::Restarts,
-        sides::Sides,
-        slowness::{Edge, Limits},
     },
     state::{
-        apply::segments::LEARNERS_MAX, command::RegisterServer, index::ReplicaCount, rows::Topology,
+        apply::segments::LEARNERS_MAX,
+        command::{RegisterServer, UpdateServer},
+        index::ReplicaCount,
+        rows::Topology,
     },
     testing::{World as Log, member, record, register, segment},
 };
@@ -61,12 +59,10 @@ const TIMEOUTS: Timeouts = Timeouts {
 };
 const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
 const NOW: Millis = 100_000;
-static NONE: BTreeSet<ServerId> = BTreeSet::new();
 static NO_LINKS: LazyLock<Links> = LazyLock::new(Links::default);
 static NO_SEGMENTS: BTreeSet<SegmentId> = BTreeSet::new();
 static NO_FAULTS: LazyLock<Picture> = LazyLock::new(Picture::default);
 static NO_SIDES: LazyLock<Sides> = LazyLock::new(Sides::default);
-static NO_RESTARTS: LazyLock<Restarts> = LazyLock::new(Restarts::default);
 static NO_READERS: LazyLock<Readers> = LazyLock::new(Readers::default);
 static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
 
@@ -99,16 +95,34 @@ fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
         .collect()
 }
 
+/// A server that `state` marks as slow has been so for a long time.
+pub(super) fn statuses(state: &ClusterState, servers: &BTreeMap<ServerId, Liveness>) -> Statuses {
+    let statuses = servers.iter().map(|(&id, &liveness)| {
+        let mut status = ServerStatus { liveness, ..ServerStatus::default() };
+        status.speed.slow_for = state.servers.get(&id).filter(|row| row.slow).map(|_| Millis::MAX);
+        (id, status)
+    });
+    Statuses(statuses.collect())
+}
+
+impl World<'_> {
+    fn with(mut self, servers: &BTreeSet<ServerId>, change: impl Fn(&mut ServerStatus)) -> Self {
+        for server in servers {
+            change(self.servers.0.get_mut(server).expect("a known server"));
+        }
+        self
+    }
+}
+
 fn world<'a>(
     state: &'a ClusterState,
-    servers: &'a BTreeMap<ServerId, Liveness>,
+    servers: &BTreeMap<ServerId, Liveness>,
     spares: &'a [Candidate],
     now: Millis,
 ) -> World<'a> {
     World {
         state,
-        servers,
-        restarts: &NO_RESTARTS,
+        servers: statuses(state, servers),
         links: &NO_LINKS,
         picture: &NO_FAULTS,
         sides: &NO_SIDES,
@@ -116,11 +130,6 @@ fn world<'a>(
         spares,
         now,
         timeouts: TIMEOUTS,
-        edges: &[],
-        low: &NONE,
-        sick: &NONE,
-        pauses: Pauses::NONE,
-        unstable: &NONE,
         activations: &[],
         headroom: &NO_FORECAST,
         readers: &NO_READERS,
@@ -140,7 +149,9 @@ fn plan(record: &SegmentRecord, dead: &[(u64, Millis)], stuck: bool) -> Vec<Comm
     if stuck {
         let since = NOW - TIMEOUTS.activation;
         // Start the activation timer without affecting the other repair state.
-        planner.repair.start_activation_timer(record, &World { now: since, ..world });
+        planner
+            .repair
+            .start_activation_timer(record, &self::world(state, &servers, &spares, since));
     }
     planner.plan(&world)
 }
@@ -305,28 +316,6 @@ fn a_returning_member_becomes_a_learner_at_once_and_a_spare_after_the_delay() {
 }
 
 #[test]
-fn rejoin_backoff_resets_after_a_stable_period_or_a_server_restart() {
-    let copy = ReplicaId(3);
-    let delay = TIMEOUTS.repair_delay;
-    let mut returns = RejoinBackoff::default();
-    // The replica rejoins twice and drops out immediately each time.
-    for (epoch, now) in [(1, 0), (2, 100)] {
-        returns.is_due(copy, (RunId(1), Epoch(epoch)), now);
-        returns.added(copy);
-    }
-    assert!(!returns.is_due(copy, (RunId(1), Epoch(3)), 200));
-    assert_eq!(returns.failing_since(copy, RunId(1), 300), Some(0));
-    assert_eq!(returns.failing_since(copy, RunId(2), 300), None, "another run");
-    assert!(returns.is_due(copy, (RunId(1), Epoch(3)), 5_000));
-    returns.added(copy);
-    assert_eq!(
-        returns.failing_since(copy, RunId(1), delay),
-        None,
-        "the replica has been stable since"
-    );
-}
-
-#[test]
 fn a_spare_may_be_on_the_host_of_a_replica_that_leaves() {
     let mut log = Log::new(3);
     let beside = Topology { host: "host-1".to_owned(), ..Topology::default() };
@@ -430,7 +419,8 @@ fn a_replica_that_fits_on_no_server_does_not_go_back_and_forth() {
         let mut spares = spares(&servers);
         spares.retain(|candidate| [3, 4].contains(&candidate.server.0));
         let low = BTreeSet::from([ServerId(server)]);
-        let world = World { low: &low, ..world(&log.state, &servers, &spares, now) };
+        let world = world(&log.state, &servers, &spares, now)
+            .with(&low, |status| status.disks.is_low = true);
         changes(&planner.plan(&world)).len()
     };
     assert_eq!([removed(10, 3, 1, NOW), removed(10, 3, 1, NOW + delay)], [0, 1]);
@@ -478,7 +468,8 @@ fn a_learner_on_a_full_server_is_replaced_by_a_spare_after_the_delay() {
     let mut planner = Planner::default();
     let mut plan = |state: &ClusterState, now| {
         let spares = spares.as_slice();
-        let world = World { low: &low, ..world(state, &servers, spares, now) };
+        let world =
+            world(state, &servers, spares, now).with(&low, |status| status.disks.is_low = true);
         planner.plan(&world)
     };
     assert_eq!(plan(&log.state, NOW), []);
@@ -508,7 +499,8 @@ fn stalled_learners_do_not_block_a_servers_other_replicas_indefinitely() {
     servers.retain(|server, _| server.0 <= 3);
     let mut planner = Planner::default();
     let mut plan = |now| {
-        let world = World { low: &low, ..world(&log.state, &servers, &[], now) };
+        let world =
+            world(&log.state, &servers, &[], now).with(&low, |status| status.disks.is_low = true);
         planner.plan(&world)
     };
     assert_eq!(plan(NOW), []);

@@ -8,7 +8,7 @@ use tidewater_proto::ids::{Revision, VolumeId};
 
 use super::World;
 use crate::{
-    health::detector::Millis,
+    fleet::Millis,
     state::{command::Command, rows::Trashed},
 };
 

@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The read-only inputs shared by all scheduling jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
@@ -9,24 +9,21 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{
-    pauses::{BLOCKING_PAUSE_MAX, Pauses},
-    placement::Candidate,
-};
+use super::placement::Candidate;
 use crate::{
-    health::{
-        clients::Links,
-        detector::{Liveness, Millis},
-        headroom::Headroom,
-        paths::Picture,
-        readers::Readers,
-        restarts::Restarts,
-        sides::Sides,
-        slowness::{Edge, Limits},
+    fleet::{
+        Liveness, Millis, Statuses,
+        paths::{Picture, clients::Links, sides::Sides},
+        restarts,
+        slowness::Limits,
     },
-    state::{ClusterState, rows::ServerRow, size::Sizes},
+    health::{headroom::Headroom, readers::Readers},
+    state::{ClusterState, size::Sizes},
 };
 
+/// How long a set that cannot do without a paused or slow member waits before it fills another replica. A hard disk may
+/// retry one sector for 7 s.
+pub(super) const BLOCKING_PAUSE_MAX: Millis = 7_000;
 /// The planner continues without a dead member after this many times `dead_after`. The wait lets the primary remove the
 /// member first, which needs no new activation.
 const DEAD_MEMBER_TIMEOUTS: u64 = 3;
@@ -49,8 +46,7 @@ pub(crate) struct Timeouts {
 pub(crate) struct World<'a> {
     pub(crate) state: &'a ClusterState,
     /// Every registered server.
-    pub(crate) servers: &'a BTreeMap<ServerId, Liveness>,
-    pub(crate) restarts: &'a Restarts,
+    pub(crate) servers: Statuses,
     /// The links that clients have reported.
     pub(crate) links: &'a Links,
     /// The paths between servers that do not work.
@@ -64,15 +60,6 @@ pub(crate) struct World<'a> {
     /// The current time on the failure detector's clock.
     pub(crate) now: Millis,
     pub(crate) timeouts: Timeouts,
-    /// Recent latency samples between servers.
-    pub(crate) edges: &'a [Edge],
-    /// Servers that are low on space and reject new data.
-    pub(crate) low: &'a BTreeSet<ServerId>,
-    /// Servers that report a disk that hangs or keeps failing.
-    pub(crate) sick: &'a BTreeSet<ServerId>,
-    pub(crate) pauses: &'a Pauses,
-    /// Servers that keep crashing or falling silent.
-    pub(crate) unstable: &'a BTreeSet<ServerId>,
     /// The unfinished activations that live primaries report, each with its server.
     pub(crate) activations: &'a [(ServerId, rpc::ActivationProgress)],
     pub(crate) headroom: &'a Headroom,
@@ -82,8 +69,7 @@ pub(crate) struct World<'a> {
 
 impl World<'_> {
     pub(super) fn liveness(&self, server: ServerId) -> Liveness {
-        // An unregistered server has been removed permanently.
-        self.servers.get(&server).copied().unwrap_or(Liveness::Dead { since: 0 })
+        self.servers[server].liveness
     }
 
     pub(super) fn is_dead(&self, server: ServerId) -> bool {
@@ -92,13 +78,12 @@ impl World<'_> {
 
     /// Whether `server` is stopping, and the other members of its sets may be about to follow.
     pub(super) fn began_to_stop(&self, server: ServerId) -> bool {
-        self.restarts.began_to_stop(server, self.now)
+        self.servers[server].presence.began_to_stop(self.now)
     }
 
     /// Whether the member on `server` stays because its whole set is stopping or starting.
     pub(super) fn keeps(&self, record: &SegmentRecord, server: ServerId) -> bool {
-        self.began_to_stop(server)
-            || self.restarts.keeps(record, server, self.now, |other| self.is_dead(other))
+        self.began_to_stop(server) || restarts::keeps(&self.servers, record, server, self.now)
     }
 
     /// Whether a primary on `server` could work with every live member.
@@ -113,7 +98,7 @@ impl World<'_> {
 
     /// Whether a replica is waiting for its device.
     pub(super) fn is_paused(&self, replica: &Member) -> bool {
-        self.pauses.replicas.contains_key(&replica.replica)
+        self.servers[replica.server].disks.paused.contains_key(&replica.replica)
     }
 
     /// Whether a replica does not respond, because it is paused or its server is dead.
@@ -123,7 +108,7 @@ impl World<'_> {
 
     /// Whether a replica has been down for so long that a set that it blocks should build a replacement.
     pub(super) fn stays_down(&self, replica: &Member) -> bool {
-        let paused_at = self.pauses.replicas.get(&replica.replica);
+        let paused_at = self.servers[replica.server].disks.paused.get(&replica.replica);
         self.is_gone(replica.server)
             || paused_at.is_some_and(|at| self.now >= at + BLOCKING_PAUSE_MAX)
     }
@@ -134,7 +119,7 @@ impl World<'_> {
         if record.member(replica.replica).is_some() {
             limit = limit.min(BLOCKING_PAUSE_MAX);
         }
-        self.pauses.slow_for.get(&replica.server).is_some_and(|&time| time < limit)
+        self.servers[replica.server].speed.slow_for.is_some_and(|time| time < limit)
             && !self.is_down(replica)
             && !self.is_draining(replica.server)
             // Packet loss can get a server marked as slow before probes show the cause. Unlike a pause, it is not worth
@@ -143,7 +128,7 @@ impl World<'_> {
     }
 
     pub(super) fn is_slow(&self, server: ServerId) -> bool {
-        self.state.servers.get(&server).is_some_and(|row| row.slow)
+        self.servers[server].speed.is_slow()
     }
 
     pub(super) fn is_draining(&self, server: ServerId) -> bool {
@@ -152,7 +137,7 @@ impl World<'_> {
 
     /// Whether replicas may remain on `server`, which must be neither slow nor draining.
     pub(super) fn may_stay(&self, server: ServerId) -> bool {
-        !self.state.servers.get(&server).is_some_and(ServerRow::gives_away)
+        !self.is_slow(server) && !self.is_draining(server)
     }
 
     pub(super) fn dead_for(&self, server: ServerId) -> Millis {

@@ -11,7 +11,8 @@ use tidewater_proto::{
 use super::certificates::parse_chain;
 use crate::{
     consensus::{Consensus, Reply},
-    health::{detector::Millis, holders::EXPIRE_AFTER},
+    fleet::Millis,
+    health::holders::EXPIRE_AFTER,
     issuer::{IssuerChain, credentials, published},
     reports::Clients,
     state::ClusterState,

@@ -13,8 +13,8 @@ use crate::{
     reports::Fleet,
     schedule::{
         erasure::{placement::Pool, reports, status},
-        fleet,
         jobs::{JobId, Sources},
+        roster,
     },
     state::{command::Command, erasure::Op, job, outcome::Rejected, rows::VolumeRow},
     sync::lock,
@@ -35,7 +35,7 @@ unary_service! {
 
 /// Returns the status of the named volume, or else of all that have a policy or coded data.
 fn statuses(sources: &Sources<'_>, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, Rejected> {
-    let Sources { state, detector, usage, sizes, now } = *sources;
+    let Sources { state, overview, usage, sizes, now } = *sources;
     let volumes: Vec<_> = if let Some(name) = name {
         vec![find_volume(state, name)?]
     } else {
@@ -45,8 +45,8 @@ fn statuses(sources: &Sources<'_>, name: Option<&str>) -> Result<Vec<rpc::Coding
         });
         coded.filter_map(|id| state.volumes.get(id)).collect()
     };
-    let pool = Pool::idle(state, &fleet::candidates(state, detector, now));
-    let is_up = |server| !detector.judge(server, now).is_dead();
+    let pool = Pool::idle(state, &roster::candidates(state, overview, now));
+    let is_up = |server| !overview.detector.judge(server, now).is_dead();
     let describe = |volume: &VolumeRow| rpc::CodingStatus {
         blocked: status::blocked(state, sizes, &pool, volume).unwrap_or_default(),
         ..status::of_volume(state, volume, usage, is_up)
@@ -151,7 +151,7 @@ async fn report_coding(
                 lock(coding).insert(*segment, usage.clone());
             }
         }
-        let candidates = fleet::candidates(state, &fleet.detector(), consensus.now());
+        let candidates = roster::candidates(state, &fleet.overview(), consensus.now());
         reports::commands(state, &candidates, server, &reported)
     };
     for command in commands {

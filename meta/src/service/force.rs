@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::detector::Liveness,
+    fleet::Liveness,
     leader::jobs::await_heartbeats,
     reports::Fleet,
     state::{ClusterState, command::Command, outcome::Rejected},
@@ -35,8 +35,8 @@ const TRIES: u32 = 3;
 
 fn servers(state: &ClusterState, consensus: &Consensus, fleet: &Fleet) -> Servers {
     let now = consensus.now();
-    let detector = fleet.detector();
-    let liveness = state.servers.iter().map(|(&id, _)| (id, detector.judge(id, now)));
+    let overview = fleet.overview();
+    let liveness = state.servers.iter().map(|(&id, _)| (id, overview.detector.judge(id, now)));
     Servers { liveness: liveness.collect() }
 }
 
@@ -296,6 +296,6 @@ impl Forcing<'_> {
     }
 
     fn liveness(&self, server: ServerId) -> Liveness {
-        self.fleet.detector().judge(server, self.consensus.now())
+        self.fleet.overview().detector.judge(server, self.consensus.now())
     }
 }

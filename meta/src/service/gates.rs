@@ -8,7 +8,7 @@ use tidewater_proto::{
     tls::{self, Mode},
 };
 
-use crate::{health::detector::Millis, leader::failover::Failover, state::ClusterState};
+use crate::{fleet::Millis, leader::failover::Failover, state::ClusterState};
 
 pub(super) fn access(state: &ClusterState) -> GateAccess {
     if state.feature_level() < RELEASE_0_5 {

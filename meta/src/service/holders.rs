@@ -83,11 +83,11 @@ fn record_reports(
     request: &rpc::SessionHeartbeats,
 ) -> Vec<rpc::SessionProbeOrder> {
     let view = consensus.view();
-    let mut detector = fleet.detector();
+    let mut overview = fleet.overview();
     let now = consensus.now();
-    detector.lead(term, now);
-    detector.clients.record(&view.state, request, now);
-    detector.sides.exchange(&view.state, request, now)
+    overview.detector.lead(term, now);
+    overview.detector.clients.record(&view.state, request, now);
+    overview.detector.sides.exchange(&view.state, request, now)
 }
 
 /// Records the heartbeats of `sessions`, and returns those that have ended.

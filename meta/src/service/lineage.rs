@@ -6,10 +6,8 @@ use tidewater_proto::{ids::ServerId, lineage::REVISION_LAG_MAX, reason::Reason};
 
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::{
-        detector::Millis,
-        lineage::{DirectoryVerdict, Inquiry},
-    },
+    fleet::Millis,
+    health::lineage::{DirectoryVerdict, Inquiry},
     reports::Fleet,
     state::{command::RegisterServer, outcome::Rejected},
 };
@@ -55,10 +53,10 @@ pub(super) async fn admit<'a>(
             let Some(row) = row.filter(|_| state.restoring().is_none()) else { return Ok(None) };
             let verdict = {
                 // Silence from before this term, or during a stall of this process, proves nothing.
-                let mut detector = fleet.detector();
+                let detector = &mut fleet.overview().detector;
                 detector.lead(term, now);
-                detector.tick(now);
-                inquiry.judge(row, (new, runs), &detector, now)
+                detector.heartbeats.tick(now);
+                inquiry.judge(row, (new, runs), detector, now)
             };
             let server = row.id;
             let registered = &row.topology.host;

@@ -35,12 +35,12 @@ pub(super) async fn check(
     let own: Vec<IpAddr> = host_addresses.iter().filter_map(|ip| ip.parse().ok()).collect();
     let view = consensus.view();
     let now = consensus.now();
-    let detector = fleet.detector();
+    let overview = fleet.overview();
     let servers = view.state.servers.iter().map(|(&id, row)| Server {
         id,
         host: &row.topology.host,
         addresses: row.address.shards.iter().map(std::net::SocketAddr::ip).collect(),
-        is_up: detector.beat(id).is_some() && !detector.judge(id, now).is_dead(),
+        is_up: overview.detector.beat(id).is_some() && !overview.detector.judge(id, now).is_dead(),
     });
     let applicant = Applicant {
         id: view.state.index.stores.get(&new.store).copied(),

@@ -14,7 +14,7 @@ use crate::{
         Finding,
         outage::{Voter, quorum_obstacle, quorum_shortfall, segment_obstacle},
     },
-    health::detector::Liveness,
+    fleet::Liveness,
     leader::health::{
         BATCH, Reviewer,
         peers::{self, Probed},
@@ -94,11 +94,11 @@ pub(super) fn reliable_servers(
     let absent: BTreeSet<_> =
         hosts.iter().filter(|host| host.absent).map(|host| &host.name).collect();
     let view = consensus.view();
-    let detector = fleet.detector();
+    let overview = fleet.overview();
     let now = consensus.now();
     let reliable = view.state.servers.values().filter(|row| {
-        detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
-            && detector.judge(row.id, now) == Liveness::Alive
+        overview.detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
+            && overview.detector.judge(row.id, now) == Liveness::Alive
             && !absent.contains(&row.topology.host)
             && view.state.maintenance_ms(row.id).is_none()
     });

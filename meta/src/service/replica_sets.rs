@@ -10,7 +10,7 @@ use super::{segments::record, unary_service};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     reports::Fleet,
-    schedule::{fleet, repair::eviction},
+    schedule::{repair::eviction, roster},
     state::{
         apply::batch::BATCH_MAX,
         command::{ChangeSet, Command},
@@ -115,15 +115,15 @@ fn decide(
         // The planner decides, because one eviction makes room for many segments.
         SetChange::Remove { replica } if request.reason == eviction::REQUEST_REASON => {
             let full = current.copies().find(|member| member.replica == replica)?;
-            fleet.detector().awaited_space.insert(current.segment, full.server);
+            fleet.overview().reservations.awaited_space.insert(current.segment, full.server);
             return None;
         }
         SetChange::Remove { replica } => {
             let view = consensus.view();
-            let mut detector = fleet.detector();
+            let mut overview = fleet.overview();
             let now = consensus.now();
-            fleet::note_silence(&mut detector, now, current, replica);
-            fleet::judge(&view.state, &detector, now, current, replica)?
+            roster::note_silence(&mut overview, now, current, replica);
+            roster::judge(&view.state, &overview, now, current, replica)?
         }
         other => other,
     };

@@ -18,7 +18,7 @@ use crate::{
     leader::absence::AbsenceLeases,
     raft::live::View,
     reports::Fleet,
-    schedule::{connected, fleet},
+    schedule::{connected, roster},
     state::{
         apply::segments::is_news,
         command::{Active, ChangeSet, Command, CreateSegment},
@@ -90,7 +90,12 @@ async fn ensure(
 /// Waits for the first probes of new servers, and in a partition for the volume's clients to show their side.
 async fn await_probes(consensus: &Consensus, fleet: &Fleet, volume: VolumeId) {
     let is_ready = || {
-        connected::prepare(&consensus.view().state, &mut fleet.detector(), volume, consensus.now())
+        connected::prepare(
+            &consensus.view().state,
+            &mut fleet.overview().detector,
+            volume,
+            consensus.now(),
+        )
     };
     for _ in 0..PROBE_CHECKS {
         if is_ready() {
@@ -108,7 +113,7 @@ struct InFlight<'a> {
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.fleet.detector().placing.remove(&self.segment);
+        self.fleet.overview().reservations.placing.remove(&self.segment);
     }
 }
 
@@ -225,22 +230,22 @@ fn place(
     let view = consensus.view();
     let volume = view.state.volumes.get(&segment.volume);
     let volume = volume.ok_or(Rejected::UnknownVolumeId { id: segment.volume })?;
-    let mut detector = fleet.detector();
+    let mut overview = fleet.overview();
     // A repeated request must not count the segment twice.
-    if let Some(servers) = detector.placing.get(&segment) {
+    if let Some(servers) = overview.reservations.placing.get(&segment) {
         return Ok(servers.clone());
     }
-    let servers = fleet::place_for(
+    let servers = roster::place_for(
         &view.state,
-        &detector,
+        &overview,
         consensus.now(),
         volume,
         segment.index,
         full,
         config.place_by_load,
     )?;
-    detector.headroom_mut().record_placement(segment, &servers);
-    detector.placing.insert(segment, servers.clone());
+    overview.forecasts.headroom.record_placement(segment, &servers);
+    overview.reservations.placing.insert(segment, servers.clone());
     Ok(servers)
 }
 
@@ -341,7 +346,7 @@ pub(super) async fn move_primary(
     {
         let cooldown_ms = consensus.view().state.predict_settings().cooldown_ms;
         let wall_ms = consensus.wall_ms();
-        let moved = &mut fleet.detector().moved_by_operator;
+        let moved = &mut fleet.overview().moved_by_operator;
         moved.retain(|_, at_ms| at_ms.abs_diff(wall_ms) < cooldown_ms);
         moved.insert(segment, wall_ms);
     }

@@ -12,7 +12,7 @@ use super::{lineage, local_address, shares::ShareCache, wire};
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Failure, Reply},
-    health::{detector::Heartbeat, latencies::Sample},
+    fleet::{Heartbeat, latencies::Sample},
     leader::{
         health::servers::describe,
         jobs::{Admission, Jobs},
@@ -20,8 +20,8 @@ use crate::{
     predictor::Predictor,
     reports::Fleet,
     schedule::{
-        fleet,
         migration::{self, verification},
+        roster,
     },
     state::{
         apply::{recovery, restore::is_awaited},
@@ -81,7 +81,9 @@ pub(super) async fn register_server(
     let is_new = request.server == 0;
     if is_new {
         let newest = consensus.view().state.servers.iter().next_back().map(|(&id, _)| id);
-        fleet.detector().expect_new_server(term, consensus.now(), newest.unwrap_or(ServerId(0)));
+        let detector = &mut fleet.overview().detector;
+        detector.lead(term, consensus.now());
+        detector.heartbeats.expect_new_server(newest.unwrap_or(ServerId(0)));
     }
     let applied = consensus.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
@@ -89,13 +91,13 @@ pub(super) async fn register_server(
     check_level(consensus, request.supported_level)?;
     if !is_new {
         let older_level = older_level(request.supported_level);
-        let mut detector = fleet.detector();
+        let mut overview = fleet.overview();
         let now = consensus.now();
-        detector.lead(term, now);
+        overview.detector.lead(term, now);
         if previous_run != Some(run) {
-            detector.restarted(server, now);
+            overview.detector.heartbeats.restarted(server, now);
         }
-        detector.heard(
+        overview.detector.heard(
             server,
             now,
             Heartbeat { run, devices, older_level, ..Heartbeat::default() },
@@ -175,26 +177,27 @@ pub(super) async fn heartbeat(
         let servers = if is_known { Vec::new() } else { wire::addresses(&view.state) };
         // While a live server is marked slow, all servers probe their latency to provide a baseline for its
         // recovery.
-        let detector = fleet.detector();
+        let overview = fleet.overview();
         let now = consensus.now();
-        let lives = |server| !detector.judge(server, now).is_dead();
+        let lives = |server| !overview.detector.judge(server, now).is_dead();
         let probe = view.state.servers.iter().any(|(&id, row)| row.slow && lives(id));
         (changed.then(|| beat.devices.clone()), hash, servers, probe)
     };
     let probe_servers = {
         // The leader loop may not have observed this term yet.
-        let mut detector = fleet.detector();
+        let mut overview = fleet.overview();
         let now = consensus.now();
-        detector.lead(term, now);
-        detector.heard(server, now, beat);
-        let targets = request.paths.map(|report| detector.paths.exchange(server, &report, now));
+        overview.detector.lead(term, now);
+        overview.detector.heard(server, now, beat);
+        let targets =
+            request.paths.map(|report| overview.detector.paths.exchange(server, &report, now));
         targets.into_iter().flatten().map(|target| target.0).collect()
     };
     consensus.check_lease().await?;
     let may_leave = request.leaving
-        && fleet::can_do_without(
+        && roster::can_do_without(
             &consensus.view().state,
-            &fleet.detector(),
+            &fleet.overview(),
             consensus.now(),
             server,
         );
@@ -321,7 +324,7 @@ pub(super) async fn remove_server(
         return Err(Rejected::conflict(format!("cannot remove {server}: {migration}")).into());
     }
     removed?;
-    fleet.detector().forget(server);
+    fleet.overview().detector.forget(server);
     fleet.registrations().forget(server);
     Ok(rpc::Empty {})
 }

@@ -18,7 +18,7 @@ pub(super) async fn list_space_forecasts(
     _: rpc::Empty,
 ) -> Reply<rpc::ListSpaceForecastsReply> {
     consensus.linearized().await?;
-    let map = Arc::clone(fleet.detector().space_map());
+    let map = Arc::clone(&fleet.overview().forecasts.space);
     let forecast = |(scope, &usage): (&Scope, &Usage)| {
         let (kind, name) = scope.labels();
         rpc::SpaceForecast {

@@ -216,7 +216,7 @@ async fn get_load(
         reply.interval_ms = state.telemetry_interval_ms();
         in_use(state, &frame)
     };
-    let readers = Arc::clone(&fleet.detector().readers);
+    let readers = Arc::clone(&fleet.overview().forecasts.readers);
     for (&id, name) in &volumes {
         let affinity = predictor.volume_score(id);
         let local_reads = frame.local_reads(&readers, id);

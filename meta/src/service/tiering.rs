@@ -19,7 +19,7 @@ use crate::{
     },
     predictor::Predictor,
     reports::Fleet,
-    schedule::{fleet::drain_space, jobs::JobId},
+    schedule::{jobs::JobId, roster::drain_space},
     state::{
         ClusterState,
         command::Command,
@@ -135,7 +135,8 @@ async fn await_reports(
     consensus.linearized().await?;
     let is_pending = || {
         let servers: Vec<_> = consensus.view().state.servers.iter().map(|(&id, _)| id).collect();
-        let is_alive = |id: &ServerId| !fleet.detector().judge(*id, consensus.now()).is_dead();
+        let is_alive =
+            |id: &ServerId| !fleet.overview().detector.judge(*id, consensus.now()).is_dead();
         servers.into_iter().filter(is_alive).any(|id| !lock(tiering).of(id).is_some_and(&is_ready))
     };
     let deadline = Instant::now() + REPORT_WAIT;
@@ -153,9 +154,11 @@ async fn get_tier_status(
 ) -> Reply<rpc::TierStatus> {
     await_reports(consensus, fleet, tiering, |report| !report.partial).await?;
     let mut status = status(&consensus.view().state, &lock(tiering));
-    let detector = fleet.detector();
+    let overview = fleet.overview();
     for usage in &mut status.devices {
-        if let (Some(beat), Some(device)) = (detector.beat(ServerId(usage.server)), &usage.device) {
+        if let (Some(beat), Some(device)) =
+            (overview.detector.beat(ServerId(usage.server)), &usage.device)
+        {
             let mut sick = beat.health.sick_disks.iter().chain(&beat.health.paused_devices);
             usage.sick = sick.any(|disk| disk.name == device.name);
         }
@@ -246,7 +249,8 @@ async fn drain_device(
     if !cancel {
         let own = JobId::DeviceDrain(server, device.clone());
         let (used, free) = admission.check(Some(&own), |sources, others| {
-            let (used, free) = drain_space(sources.state, sources.detector, server, &device);
+            let (used, free) =
+                drain_space(sources.state, &sources.overview.detector, server, &device);
             Ok((used, free.saturating_sub(others.get(&server).copied().unwrap_or_default())))
         })?;
         let view = consensus.view();
@@ -278,7 +282,7 @@ async fn report_tiers(
     if !view.state.servers.contains(&server) {
         return Err(Rejected::UnknownServer { server }.into());
     }
-    let readers = std::sync::Arc::clone(&fleet.detector().readers);
+    let readers = std::sync::Arc::clone(&fleet.overview().forecasts.readers);
     let acts = matches!(view.state.predict_settings().mode, Mode::Auto | Mode::Approve);
     let advise = |volume: VolumeId| {
         let program = view.state.tier_program(volume);

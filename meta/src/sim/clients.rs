@@ -8,11 +8,11 @@ use crate::diagnosis::checks;
 impl SimMeta {
     /// Records the reports in a client's heartbeat.
     pub fn client_heartbeat(&mut self, request: &rpc::SessionHeartbeats, now: Millis) {
-        self.detector.clients.record(&self.state, request, now);
+        self.overview.detector.clients.record(&self.state, request, now);
     }
 
     /// The subjects and messages of `REQUEST_STUCK`.
     pub fn stuck_requests(&self, now: Millis) -> Vec<(String, String)> {
-        checks::clients::stuck(&self.state, &self.detector, now)
+        checks::clients::stuck(&self.state, &self.overview.detector, now)
     }
 }

@@ -7,7 +7,7 @@ use tidewater_proto::{
 
 use super::{Command, Entry, Millis, SimMeta};
 use crate::{
-    schedule::{erasure::reports, fleet},
+    schedule::{erasure::reports, roster},
     state::erasure::Op,
 };
 
@@ -31,7 +31,7 @@ impl Command {
 impl SimMeta {
     /// Builds the commands that a server's coding report calls for.
     pub fn report_coding(&self, from: ServerId, report: CodingReport, now: Millis) -> Vec<Command> {
-        let candidates = fleet::candidates(&self.state, &self.detector, now);
+        let candidates = roster::candidates(&self.state, &self.overview, now);
         let commands = reports::commands(&self.state, &candidates, from, &[report]);
         commands.into_iter().map(Command).collect()
     }

@@ -67,7 +67,7 @@ impl SimMeta {
             destination: Destination::Servers(servers),
             segments: None,
         };
-        let start = request::plan(&self.state, &self.detector, now, &request, &|_| None)?;
+        let start = request::plan(&self.state, &self.overview, now, &request, &|_| None)?;
         Ok(Command(Entry::Migration(Op::Start(start))))
     }
 

@@ -9,7 +9,7 @@ use tidewater_proto::{
 use super::{Command, Entry, Millis, Registration, SimMeta};
 use crate::{
     diagnosis::checks::network,
-    schedule::{connected, fleet},
+    schedule::{connected, roster},
     state::apply::recovery,
 };
 
@@ -39,7 +39,7 @@ impl SimMeta {
         report: &rpc::PathReport,
         now: Millis,
     ) -> Vec<ServerId> {
-        self.detector.paths.exchange(server, report, now)
+        self.overview.detector.paths.exchange(server, report, now)
     }
 
     /// Records the probe results in a client's heartbeat, and returns the probes that its sessions must make.
@@ -48,19 +48,19 @@ impl SimMeta {
         request: &rpc::SessionHeartbeats,
         now: Millis,
     ) -> Vec<rpc::SessionProbeOrder> {
-        self.detector.sides.exchange(&self.state, request, now)
+        self.overview.detector.sides.exchange(&self.state, request, now)
     }
 
     /// Records that a primary wants to remove `replica`. Must precede [`change_set`](Self::change_set).
     pub fn note_silence(&mut self, segment: SegmentId, replica: ReplicaId, now: Millis) {
         if let Some(record) = self.state.segment(segment) {
-            fleet::note_silence(&mut self.detector, now, record, replica);
+            roster::note_silence(&mut self.overview, now, record, replica);
         }
     }
 
     /// Returns whether [`place`](Self::place) has all it needs to know. Production waits up to 4.5 s for that.
     pub fn prepare_placement(&mut self, volume: VolumeId, now: Millis) -> bool {
-        connected::prepare(&self.state, &mut self.detector, volume, now)
+        connected::prepare(&self.state, &mut self.overview.detector, volume, now)
     }
 
     /// Builds the command for the log positions in a heartbeat, if a comparison is waiting for any.
@@ -71,6 +71,6 @@ impl SimMeta {
 
     /// The subjects and messages of `NETWORK_FAULT` about chunkservers.
     pub fn network_faults(&self, now: Millis) -> Vec<(String, String)> {
-        network::of_chunkservers(&self.state, &self.detector, now)
+        network::of_chunkservers(&self.state, &self.overview.detector, now)
     }
 }

@@ -62,7 +62,7 @@ impl SimMeta {
         let live = Live::new(View { state: std::mem::take(&mut self.state), ..View::default() });
         let sources = Sources {
             live: &live,
-            detector: &self.detector,
+            overview: &self.overview,
             now,
             wall_ms: now,
             stored_bytes: &|_| None,
@@ -70,7 +70,7 @@ impl SimMeta {
         let (commands, load_map) = predictor.observe(&sources, &frame);
         self.state = std::mem::take(&mut live.write().state);
         if let Some(map) = load_map {
-            self.detector.set_load_map(map);
+            self.overview.forecasts.headroom.set_map(map);
         }
         commands.into_iter().map(|op| Command(Entry::Predict(op))).collect()
     }

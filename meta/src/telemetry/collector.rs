@@ -13,7 +13,7 @@ use super::{
     sessions::Sessions,
     window::{Instance, Window},
 };
-use crate::{health::detector::Millis, state::ClusterState};
+use crate::{fleet::Millis, state::ClusterState};
 
 /// How long a reporter's newest report is reused for intervals in which no report arrives.
 pub(super) const HOLD: Millis = 5_000;

@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use super::{Frame, collector::HOLD};
-use crate::{health::detector::Millis, state::ClusterState};
+use crate::{fleet::Millis, state::ClusterState};
 
 /// The newest report of each session. Only attached sessions are recorded, which bounds their number.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use tidewater_proto::{
 
 use crate::{
     diagnosis::{Observations, Problem},
-    health::detector::{Detector, Millis},
+    fleet::{Detector, Millis},
     state::ClusterState,
 };
 

@@ -7,8 +7,8 @@ use tidewater_proto::{ids::ServerId, rpc::PathFault};
 use super::meta_paths;
 use crate::{
     diagnosis::{Observations, Problem},
-    health::{
-        detector::{Detector, Liveness, Millis},
+    fleet::{
+        Detector, Liveness, Millis, Statuses,
         paths::{
             Picture,
             picture::{Fault, Pair},
@@ -173,8 +173,9 @@ fn broken_links(state: &ClusterState, picture: &Picture) -> Vec<Problem> {
 
 /// The servers that send no heartbeats, although other servers receive their frames.
 fn unable_to_reach_meta(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Problem> {
-    let is_silent = |server| matches!(detector.judge(server, now), Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
-    let live = state.servers.keys().filter(|&&id| detector.judge(id, now) == Liveness::Alive);
+    let servers = Statuses::of_all(state, detector, now);
+    let is_silent = |server: ServerId| matches!(servers[server].liveness, Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
+    let live = state.servers.keys().filter(|&&id| servers[id].liveness == Liveness::Alive);
     let heard = live.filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.hears);
     let running: Servers =
         heard.copied().filter(|&id| state.servers.contains(&id) && is_silent(id)).collect();

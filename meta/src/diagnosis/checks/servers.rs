@@ -7,6 +7,7 @@ use tidewater_proto::{
 
 use crate::{
     diagnosis::{Finding, Findings, Observations, Problem},
+    fleet::{Statuses, probation::FAILURES},
     state::ClusterState,
 };
 
@@ -36,6 +37,34 @@ pub(crate) fn check_server(findings: &mut Findings, server: &rpc::Server, volume
         findings
             .add(Finding::DeviceFailed, &[], || (format!("{id}/{}", device.name), message.into()));
     }
+}
+
+pub(crate) fn unstable(observed: &Observations) -> Vec<Problem> {
+    let found = observed.servers.iter().filter_map(|(server, status)| {
+        let seconds = status.probation.failed_within?.div_ceil(1_000);
+        let message = format!(
+            "the server has crashed or fallen silent {FAILURES} times in {seconds} s, so spares replace its \
+             replicas where possible; check its log, its memory and its link to the meta nodes"
+        );
+        Some((server.to_string(), message))
+    });
+    found.collect()
+}
+
+pub(crate) fn not_rejoining(state: &ClusterState, servers: &Statuses) -> Vec<Problem> {
+    let found = servers.iter().filter_map(|(server, status)| {
+        let record = state.segment(status.probation.fails_to_rejoin?)?;
+        record.former.iter().chain(&record.learners).find(|replica| replica.server == server)?;
+        let name = &state.volumes.get(&record.segment.volume)?.name;
+        let primary = record.primary_member().server;
+        let message = format!(
+            "the server is up but keeps failing to rejoin {name}#{}, led by {primary}; check the link between \
+             them, its MTU, and the server's log",
+            record.segment.index
+        );
+        Some((server.to_string(), message))
+    });
+    found.collect()
 }
 
 /// The volumes that have a replica on `server`.

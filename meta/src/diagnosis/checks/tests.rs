@@ -18,11 +18,9 @@ use crate::{
         Finding, Findings, Observations, Problem, Source, observations::MetaPathFaults,
         warnings::Raised,
     },
-    health::{
-        detector::{Detector, Heartbeat},
-        state_hashes::{HashComparison, HashComparisons},
-    },
-    schedule::{fleet, rebalance},
+    fleet::{Detector, Heartbeat, Statuses},
+    health::state_hashes::{HashComparison, HashComparisons},
+    schedule::{Overview, rebalance, roster},
     state::{
         ClusterState,
         command::Command,
@@ -46,7 +44,7 @@ fn check(
     down: &BTreeSet<ServerId>,
     ids: &[SegmentId],
 ) -> Vec<rpc::FindingGroup> {
-    let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
+    let mut spares = roster::if_all_were_up(state, &Overview::new(1_000, 0));
     spares.retain(|spare| !down.contains(&spare.server));
     let mut findings = Findings::default();
     let mut check = SegmentCheck::new(down.clone(), Revision(u64::MAX), spares, false);
@@ -221,6 +219,7 @@ fn observations(health: &rpc::ProcessHealth) -> Observations {
         peers: [(MetaId(2), Ok(health.clone()))].into(),
         state_hashes: HashComparisons::default(),
         meta_paths: MetaPathFaults::default(),
+        servers: Statuses::of_all(&World::new(1).state, &detector, 0),
         detector,
         refused_directories: Vec::new(),
         client_credentials: Vec::new(),

@@ -6,7 +6,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 
 use crate::{
     diagnosis::{Observations, Problem},
-    schedule::fleet,
+    schedule::roster,
     state::ClusterState,
 };
 
@@ -38,7 +38,7 @@ pub(crate) fn blocked_drains(state: &ClusterState, observed: &Observations) -> V
     let stuck = drains.filter_map(|(server, device)| {
         Some((
             server.to_string(),
-            fleet::drain_obstacle(state, &observed.detector, server, device)?,
+            roster::drain_obstacle(state, &observed.detector, server, device)?,
         ))
     });
     stuck.collect()

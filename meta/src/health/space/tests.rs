@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     fn map(&self) -> &SpaceMap {
-        self.model.detector.space_map()
+        &self.model.overview.forecasts.space
     }
 
     fn pass(&mut self, hours: u64) {
@@ -76,18 +76,18 @@ impl Cluster {
             let sizes = |segment: SegmentId| Some(self.segments[segment.index as usize].0);
             let map =
                 self.tracker.observe(&self.model.log.state, self.hour * HOUR_MS, &levels, &sizes);
-            self.model.detector.set_space_map(map);
+            self.model.overview.forecasts.space = map;
         }
     }
 
     /// Runs the migration that `goal` wants, if any.
     fn rebalance(&mut self, goal: Goal) {
         let state = &self.model.log.state;
-        let detector = &self.model.detector;
+        let overview = &self.model.overview;
         let now = self.model.now;
         let sizes = |segment: SegmentId| Some(self.segments[segment.index as usize].0);
-        let Some(request) = rebalance::plan(state, detector, now, goal, &sizes) else { return };
-        let start = request::plan(state, detector, now, &request, &sizes).unwrap();
+        let Some(request) = rebalance::plan(state, overview, now, goal, &sizes) else { return };
+        let start = request::plan(state, overview, now, &request, &sizes).unwrap();
         for planned in &start.moves {
             let source = placement_of(state.segment(segment(planned.index)).unwrap());
             let incoming = planned.target.iter().filter(|server| !source.contains(server));
@@ -98,9 +98,9 @@ impl Cluster {
     }
 
     fn blocked(&self) -> Vec<(String, String)> {
-        let Model { log, detector, now, .. } = &self.model;
+        let Model { log, overview, now, .. } = &self.model;
         let sizes = |segment: SegmentId| Some(self.segments[segment.index as usize].0);
-        rebalance::filling::blocked(&log.state, detector, *now, &sizes)
+        rebalance::filling::blocked(&log.state, overview, *now, &sizes)
     }
 }
 
@@ -161,7 +161,13 @@ fn filling_server_is_reported_if_nothing_can_move() {
             model.log.state.servers.get_mut(&ServerId(4)).unwrap().topology.host = "host-2".into();
         },
         |model| model.log.state.servers.get_mut(&SMALL).unwrap().topology.zone = "own".into(),
-        |model| model.detector.set_load_map(Arc::new(load_map(&[0.45; 4], &[[0.0, 0.1]; 6]))),
+        |model| {
+            model
+                .overview
+                .forecasts
+                .headroom
+                .set_map(Arc::new(load_map(&[0.45; 4], &[[0.0, 0.1]; 6])))
+        },
     ];
     for (case, obstruct) in obstacles.into_iter().enumerate() {
         let mut cluster = Cluster::with_small_server();

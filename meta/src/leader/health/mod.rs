@@ -21,9 +21,9 @@ use crate::{
         checks::{self, segments::SegmentCheck},
         warnings::Raised,
     },
-    health::detector::Liveness,
+    fleet::{Liveness, Statuses},
     reports::{Clients, Fleet},
-    schedule::fleet,
+    schedule::roster,
     state::ClusterState,
     telemetry::Telemetry,
 };
@@ -106,7 +106,8 @@ impl Reviewer {
     /// Copies the input of the checks. Each statement releases its lock before the next takes one.
     fn observe(&self) -> Observations {
         let now = self.consensus.now();
-        let detector = self.fleet.detector().clone();
+        let detector = self.fleet.overview().detector.clone();
+        let servers = Statuses::of_all(&self.consensus.view().state, &detector, now);
         let refused_directories = self.fleet.registrations().refusals(now);
         let client_credentials = self.clients.processes().reporters(now);
         let reporting_hosts = self.clients.processes().hosts().map(str::to_owned).collect();
@@ -121,6 +122,7 @@ impl Reviewer {
             peers: self.probed.results(),
             state_hashes: self.probed.hashes(),
             meta_paths: self.probed.paths.faults(&self.consensus),
+            servers,
             detector,
             refused_directories,
             client_credentials,
@@ -194,16 +196,16 @@ impl Reviewer {
                     &volumes,
                 );
             }
-            let detector = self.fleet.detector();
-            let servers = state.servers.iter().map(|(&id, _)| id);
-            let down: BTreeSet<_> =
-                servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect();
+            let overview = self.fleet.overview();
+            let servers = Statuses::of_all(state, &overview.detector, now);
+            let down = servers.iter().filter(|(_, status)| status.liveness != Liveness::Alive);
+            let down: BTreeSet<_> = down.map(|(id, _)| id).collect();
             let mut spares =
-                fleet::within_file_systems(fleet::if_all_were_up(state, &detector), &detector);
+                roster::within_file_systems(roster::if_all_were_up(state, &overview), &overview);
             spares.retain(|spare| {
-                !down.contains(&spare.server) && !detector.paths.picture().is_isolated(spare.server)
+                !down.contains(&spare.server) && !servers[spare.server].reach.is_isolated
             });
-            drop(detector);
+            drop(overview);
 
             checks::segments::check_unreadable(found, state, observed);
             let segments = match only {

@@ -4,28 +4,29 @@ use tidewater_proto::{rpc, tiering::TIERS};
 
 use crate::{
     consensus::Consensus,
-    health::detector::Liveness,
+    fleet::{Liveness, assess},
     reports::Fleet,
-    schedule::fleet,
+    schedule::roster,
     state::rows::{Device, Topology},
 };
 
 pub(crate) fn describe(consensus: &Consensus, fleet: &Fleet) -> Vec<rpc::Server> {
     let now = consensus.now();
     let view = consensus.view();
-    let detector = fleet.detector();
+    let overview = fleet.overview();
     let servers = view.state.servers.iter().map(|(&id, row)| {
+        let status = assess(row, &overview.detector, now);
         let load = view.state.index.load(id);
         rpc::Server {
             address: Some((&row.address).into()),
             topology: Some((&row.topology).into()),
-            devices: fleet::devices(row, &detector).iter().map(device).collect(),
+            devices: roster::devices(row, &overview).iter().map(device).collect(),
             run: row.run.0,
-            alive: detector.judge(id, now) == Liveness::Alive,
+            alive: status.liveness == Liveness::Alive,
             cordoned: row.cordoned,
             draining: row.draining,
-            slow: row.slow,
-            low_on_space: detector.beat(id).is_some_and(|beat| beat.low),
+            slow: status.speed.is_slow(),
+            low_on_space: status.disks.is_low,
             segments: load.copies,
             primaries: load.primaries,
             fragments: view.state.index.erasure.count(id).all,

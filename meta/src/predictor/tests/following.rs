@@ -90,12 +90,12 @@ impl Site {
             round_trips: &|_| times(),
             standbys: self.standbys.clone(),
         };
-        self.model.detector.readers =
+        self.model.overview.forecasts.readers =
             Arc::new(self.readers().updated(&self.model.log.state, &seen));
     }
 
     fn readers(&self) -> &Readers {
-        &self.model.detector.readers
+        &self.model.overview.forecasts.readers
     }
 
     /// Runs both loops, and returns the number of decisions.
@@ -122,7 +122,7 @@ impl Site {
         let (frame, _) = self.measure(reads, None);
         let mut targets = None;
         self.run(|sources, _, monitor| {
-            let reader = sources.detector.readers.get(VOLUME).unwrap();
+            let reader = sources.overview.forecasts.readers.get(VOLUME).unwrap();
             targets = Some(monitor.follow_now(sources, &frame, VOLUME, reader));
             Vec::new()
         });
@@ -204,7 +204,7 @@ fn a_pending_decision_is_superseded_by_another_move_or_by_overload() {
 #[test]
 fn a_primary_that_an_operator_has_moved_does_not_return_at_once() {
     let mut site = Site::with_reader_on("host-2", Mode::Auto);
-    site.model.detector.moved_by_operator.insert(site.model.records()[0].segment, site.wall_ms);
+    site.model.overview.moved_by_operator.insert(site.model.records()[0].segment, site.wall_ms);
     site.read_for(2);
     assert_eq!(site.primaries(), [1, 1, 0, 0]);
     site.read_for(2);
@@ -234,15 +234,15 @@ fn a_copy_follows_a_program_that_stays_and_balancing_leaves_it_there() {
     // The balancers would now like to empty the server.
     site.model.log.state.servers.get_mut(&FAST).unwrap().devices[0].capacity_bytes /= 100;
     let empties = |site: &Site| {
-        let Model { log, detector, now, .. } = &site.model;
-        let request = rebalance::plan(&log.state, detector, *now, Goal::EvenOut, &|_| None);
+        let Model { log, overview, now, .. } = &site.model;
+        let request = rebalance::plan(&log.state, overview, *now, Goal::EvenOut, &|_| None);
         let Some(Destination::Exact(targets)) = request.map(|r| r.destination) else {
             return false;
         };
         targets.values().any(|servers| !servers.contains(&FAST))
     };
     assert!(!empties(&site));
-    site.model.detector.readers = Arc::default();
+    site.model.overview.forecasts.readers = Arc::default();
     assert!(empties(&site));
 }
 

@@ -124,7 +124,7 @@ impl Site {
         let live = Live::new(View { state: self.model.log.state.clone(), ..View::default() });
         let sources = Sources {
             live: &live,
-            detector: &self.model.detector,
+            overview: &self.model.overview,
             now: self.model.now,
             wall_ms: self.wall_ms,
             stored_bytes: &|_| None,

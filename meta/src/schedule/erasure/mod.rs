@@ -26,7 +26,7 @@ use tidewater_proto::{
 use self::placement::Pool;
 use super::World;
 use crate::{
-    health::detector::{Liveness, Millis},
+    fleet::{Liveness, Millis},
     state::{command::Command, erasure::Change},
 };
 
@@ -109,7 +109,8 @@ impl FragmentRepair {
         for (column, is_lost) in by_urgency(world, &base) {
             let fragment = base.fragments[column];
             if let Some(new) = fragment.replacement {
-                let is_unfit = world.is_draining(new.server) || world.low.contains(&new.server);
+                let is_unfit =
+                    world.is_draining(new.server) || world.servers[new.server].disks.is_low;
                 if is_unfit || has_stopped_writing(world, new.server) {
                     changes.push(Change::Damaged { base: base.id, fragment: new.id });
                 }

@@ -6,11 +6,8 @@ use tidewater_proto::erasure::{CodingReport, Order, Report, Scheme, Usage};
 
 use super::*;
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat},
-        slowness::Limits,
-    },
-    schedule::{Timeouts, fleet, placement::Candidate},
+    fleet::{Heartbeat, slowness::Limits},
+    schedule::{Overview, Timeouts, placement::Candidate, roster},
     state::{
         apply::erasure::tests::SCHEME,
         command::{RegisterServer, UpdateServer},
@@ -24,18 +21,18 @@ use crate::{
 const DELAY: Millis = 30_000;
 
 fn candidates(log: &Log) -> Vec<Candidate> {
-    fleet::if_all_were_up(&log.state, &Detector::new(1_000, 0))
+    roster::if_all_were_up(&log.state, &Overview::new(1_000, 0))
 }
 
 /// Plans and applies at time `now`, with the servers `dead` down since time 0. Returns the number of commands.
 fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis) -> usize {
-    let mut detector = Detector::new(1_000, 0);
+    let mut overview = Overview::new(1_000, 0);
     let mut servers = BTreeMap::new();
     for (&id, _) in log.state.servers.iter() {
         servers.insert(id, Liveness::Dead { since: 0 });
         if !dead.contains(&id.0) {
             servers.insert(id, Liveness::Alive);
-            detector.heard(id, now, Heartbeat::default());
+            overview.detector.heard(id, now, Heartbeat::default());
         }
     }
     let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
@@ -46,27 +43,20 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         prefers_redundancy: false,
         slow,
     };
-    let spares = &fleet::candidates(&log.state, &detector, now);
-    let low = &BTreeSet::new();
+    let spares = &roster::candidates(&log.state, &overview, now);
     let world = World {
         state: &log.state,
-        servers: &servers,
-        restarts: detector.restarts(),
-        links: detector.clients.links(),
-        picture: detector.paths.picture(),
-        sides: &detector.sides,
+        servers: crate::schedule::tests::statuses(&log.state, &servers),
+        links: overview.detector.clients.links(),
+        picture: overview.detector.paths.picture(),
+        sides: &overview.detector.sides,
         unreadable: &BTreeSet::new(),
         spares,
         now,
         timeouts,
-        edges: &[],
-        low,
-        sick: low,
-        pauses: crate::schedule::pauses::Pauses::NONE,
-        unstable: low,
         activations: &[],
-        headroom: detector.headroom(),
-        readers: &detector.readers,
+        headroom: &overview.forecasts.headroom,
+        readers: &overview.forecasts.readers,
         sizes: &|_| None,
     };
     let commands = planner.plan(&world);

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use tidewater_proto::{gate_lease::LEASE_MS, ids::RunId, rpc::AgentProgress, units::counted};
 
 use crate::{
-    health::detector::Millis,
+    fleet::Millis,
     state::{
         ClusterState,
         apply::failover::is_fenced,

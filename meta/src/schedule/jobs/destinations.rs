@@ -13,9 +13,9 @@ use super::{
 };
 use crate::{
     schedule::{
-        fleet,
         placement::{Candidate, Needs, pick_where},
         repair::write_room,
+        roster,
     },
     state::{
         ClusterState,
@@ -105,7 +105,7 @@ impl Trial<'_> {
 
 impl Sources<'_> {
     fn trial(&self, others: &Growth) -> Trial<'_> {
-        let mut servers = fleet::if_all_were_up(self.state, self.detector);
+        let mut servers = roster::if_all_were_up(self.state, self.overview);
         // The free bytes of a candidate already exclude the reservations of migrations.
         let migrating = self.state.reserved_bytes();
         for candidate in &mut servers {

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     schedule::{
         erasure::{placement::Pool, status},
-        fleet, rebalance,
+        rebalance, roster,
     },
     state::{
         job::{JobRow, Task},
@@ -178,7 +178,7 @@ impl Sources<'_> {
             let bytes = u64::from(base.scheme.stripes(chunks)) * CHUNK_BYTES;
             space::add(&mut reserved, base.fragments.iter().map(|f| (f.server, bytes)));
         }
-        let pool = Pool::idle(state, &fleet::candidates(state, self.detector, self.now));
+        let pool = Pool::idle(state, &roster::candidates(state, self.overview, self.now));
         let policy = state.erasure.policies.get(&volume);
         Job {
             total: state.index.placed(volume).into(),
@@ -230,14 +230,18 @@ impl Sources<'_> {
         let mut jobs = Vec::new();
         for (&server, names) in self.state.policies.tiering.drains.iter() {
             let row = self.state.servers.get(&server);
-            let devices = row.into_iter().flat_map(|row| fleet::devices(row, self.detector));
+            let devices = row.into_iter().flat_map(|row| roster::devices(row, self.overview));
             for device in
                 devices.filter(|d| names.contains(&d.name) && d.used_bytes > 0 && !d.failed)
             {
                 let id = JobId::DeviceDrain(server, device.name.clone());
                 let reserved = Growth::from([(server, device.used_bytes)]);
-                let lacks_space =
-                    fleet::drain_obstacle(self.state, self.detector, server, &device.name);
+                let lacks_space = roster::drain_obstacle(
+                    self.state,
+                    &self.overview.detector,
+                    server,
+                    &device.name,
+                );
                 jobs.push(Job {
                     obstacle: self.unfit_server(&reserved).or(lacks_space),
                     reserved,
@@ -255,7 +259,7 @@ impl Sources<'_> {
         if remaining == 0 {
             return None;
         }
-        let candidates = fleet::spares(state, self.detector, self.now);
+        let candidates = roster::spares(state, self.overview, self.now);
         let mut blocked = rebalance::blocked_drains(state, &candidates, self.sizes);
         blocked.extend(status::blocked_drains(state, &candidates));
         let subject = server.to_string();
@@ -270,13 +274,13 @@ impl Sources<'_> {
     }
 
     fn is_down(&self, server: ServerId) -> bool {
-        self.detector.judge(server, self.now).is_dead()
+        self.overview.detector.judge(server, self.now).is_dead()
     }
 
     /// A server that cannot take the data that a job has for it.
     fn unfit_server(&self, growth: &Growth) -> Option<String> {
         growth.iter().filter(|&(_, &bytes)| bytes > 0).find_map(|(&server, _)| {
-            let is_low = self.detector.beat(server).is_some_and(|beat| beat.low);
+            let is_low = self.overview.detector.beat(server).is_some_and(|beat| beat.low);
             if self.is_down(server) {
                 Some(format!("{server} is down"))
             } else {

@@ -17,14 +17,15 @@ use tidewater_proto::{
 
 use self::space::Growth;
 use crate::{
-    health::detector::{Detector, Millis},
+    fleet::Millis,
+    schedule::Overview,
     state::{ClusterState, named::named, outcome::Rejected, size::Sizes},
 };
 
 /// The leader's knowledge, from which jobs are derived.
 pub(crate) struct Sources<'a> {
     pub(crate) state: &'a ClusterState,
-    pub(crate) detector: &'a Detector,
+    pub(crate) overview: &'a Overview,
     /// The latest report of each coded segment's primary.
     pub(crate) usage: &'a BTreeMap<SegmentId, Usage>,
     pub(crate) sizes: Sizes<'a>,

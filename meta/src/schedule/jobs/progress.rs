@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{Job, JobId, Status};
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// A job is stuck after this long without progress, if it has had an obstacle all that time.
 const BLOCKED_LIMIT: Millis = 30_000;

@@ -15,8 +15,8 @@ use super::{Job, Sources};
 use crate::{
     schedule::{
         erasure::{placement::Pool, reports::references, status::largest_base},
-        fleet,
         migration::request::usable_bytes,
+        roster,
     },
     state::{
         apply::erasure::default_scheme,
@@ -73,11 +73,11 @@ fn mib(bytes: u64) -> u64 {
 impl Sources<'_> {
     fn available(&self, row: &ServerRow, reserved: &Growth) -> u64 {
         let reserved = reserved.get(&row.id).copied().unwrap_or_default();
-        usable_bytes(row, self.detector).saturating_sub(reserved)
+        usable_bytes(row, self.overview).saturating_sub(reserved)
     }
 
     pub(crate) fn used_bytes(&self, row: &ServerRow) -> u64 {
-        let working = fleet::devices(row, self.detector).iter().filter(|device| !device.failed);
+        let working = roster::devices(row, self.overview).iter().filter(|device| !device.failed);
         working.map(|device| device.used_bytes).fold(0, u64::saturating_add)
     }
 

@@ -3,8 +3,8 @@ use tidewater_proto::{record::SegmentRecord, rpc};
 
 use super::{progress::Tracker, space::reserved, *};
 use crate::{
-    health::detector::Heartbeat,
-    schedule::fleet,
+    fleet::Heartbeat,
+    schedule::roster,
     state::{
         command::{Command, UpdateServer},
         erasure::Op,
@@ -15,16 +15,16 @@ use crate::{
 
 /// Runs `look` on a cluster in which each server has the given MiB available to jobs.
 fn with_room<T>(world: &World, mib: &[u64], look: impl FnOnce(&Sources<'_>) -> T) -> T {
-    let mut detector = Detector::new(1_000, 0);
+    let mut overview = Overview::new(1_000, 0);
     for (id, &available) in (1..).zip(mib) {
         let mut devices = register(id, id).devices;
         devices[0].capacity_bytes = 1_000 * MIB;
         devices[0].used_bytes = (900 - available) * MIB;
-        detector.heard(ServerId(id), 0, Heartbeat { devices, ..Heartbeat::default() });
+        overview.detector.heard(ServerId(id), 0, Heartbeat { devices, ..Heartbeat::default() });
     }
     look(&Sources {
         state: &world.state,
-        detector: &detector,
+        overview: &overview,
         usage: &BTreeMap::new(),
         sizes: &|_| None,
         now: 0,
@@ -94,9 +94,9 @@ fn a_device_drain_is_blocked_by_the_full_file_system_of_its_destination() {
         }
         let low = rpc::LowFileSystem { device: "b".to_owned(), free_bytes: host_free_mib * MIB };
         beat.health.low_file_systems.push(low);
-        let mut detector = Detector::new(1_000, 0);
-        detector.heard(ServerId(1), 0, beat);
-        fleet::drain_obstacle(&World::new(1).state, &detector, ServerId(1), "a").is_some()
+        let mut overview = Overview::new(1_000, 0);
+        overview.detector.heard(ServerId(1), 0, beat);
+        roster::drain_obstacle(&World::new(1).state, &overview.detector, ServerId(1), "a").is_some()
     };
     assert_eq!([0, 200].map(is_blocked), [true, false]);
 }
@@ -202,7 +202,7 @@ proptest! {
         let (mut left, mut written) = (room.clone(), Growth::new());
         for segment in (0..mib).map(segment) {
             let placed = with_room(&world, &left, |sources| {
-                fleet::place(sources.state, sources.detector, 0, segment, replicas, true, false)
+                roster::place(sources.state, sources.overview, 0, segment, replicas, true, false)
             });
             let ids: Vec<_> = placed.unwrap().iter().map(|server| server.0).collect();
             world.state.put_segment(SegmentRecord { segment, ..record(&ids) });

@@ -17,7 +17,7 @@ use tidewater_proto::ids::{SegmentId, ServerId};
 use self::segment::{Attempts, Mover};
 use super::World;
 use crate::{
-    health::detector::{Liveness, Millis},
+    fleet::{Liveness, Millis},
     state::{
         ClusterState,
         apply::migration::ACTOR,

@@ -14,10 +14,11 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::detector::{Detector, Millis},
+    fleet::Millis,
     schedule::{
-        fleet,
+        Overview,
         placement::{Candidate, Needs, pick_one},
+        roster,
     },
     state::{
         ClusterState,
@@ -55,8 +56,8 @@ pub(crate) struct Request {
 }
 
 /// Free bytes on a server that jobs may use, before reservations.
-pub(crate) fn usable_bytes(row: &ServerRow, detector: &Detector) -> u64 {
-    let working = fleet::devices(row, detector).iter().filter(|device| !device.failed);
+pub(crate) fn usable_bytes(row: &ServerRow, overview: &Overview) -> u64 {
+    let working = roster::devices(row, overview).iter().filter(|device| !device.failed);
     let usable = working.map(|device| {
         let limit = device.capacity_bytes - device.capacity_bytes / HEADROOM_DIVISOR;
         limit.saturating_sub(device.used_bytes)
@@ -65,14 +66,14 @@ pub(crate) fn usable_bytes(row: &ServerRow, detector: &Detector) -> u64 {
 }
 
 /// Like [`usable_bytes`], less the reservations of jobs other than migrations.
-fn unreserved_bytes(row: &ServerRow, detector: &Detector) -> u64 {
-    usable_bytes(row, detector).saturating_sub(detector.reserved(row.id))
+fn unreserved_bytes(row: &ServerRow, overview: &Overview) -> u64 {
+    usable_bytes(row, overview).saturating_sub(overview.reservations.of_jobs(row.id))
 }
 
 /// Plans `request`. `stored_bytes` gives a segment's size if telemetry has reported it.
 pub(crate) fn plan(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     request: &Request,
     stored_bytes: &dyn Fn(SegmentId) -> Option<u64>,
@@ -87,7 +88,7 @@ pub(crate) fn plan(
         let segment = SegmentId { volume: id, index: *range.start() };
         return Err(Rejected::PastEnd { segment, segments });
     }
-    let mut pool = Pool::new(state, detector, now, &request.destination)?;
+    let mut pool = Pool::new(state, overview, now, &request.destination)?;
     let is_entire = *range.start() == 0 && *range.end() >= segments - 1;
     let home = match &request.destination {
         Destination::Servers(_) if is_entire => Home::Servers(pool.servers().collect()),
@@ -126,7 +127,7 @@ pub(crate) fn plan(
     let sources = moved.flat_map(|record| &record.members).map(|member| member.server);
     let involved: BTreeSet<_> = pool.servers().chain(sources).collect();
     let rows = involved.iter().filter_map(|server| state.servers.get(server));
-    let free_bytes = rows.map(|row| (row.id, unreserved_bytes(row, detector))).collect();
+    let free_bytes = rows.map(|row| (row.id, unreserved_bytes(row, overview))).collect();
     Ok(Start { spec: request.spec.clone(), actor: request.actor.clone(), home, moves, free_bytes })
 }
 
@@ -141,7 +142,7 @@ struct Pool {
 impl Pool {
     fn new(
         state: &ClusterState,
-        detector: &Detector,
+        overview: &Overview,
         now: Millis,
         destination: &Destination,
     ) -> Result<Self, Rejected> {
@@ -151,11 +152,11 @@ impl Pool {
             Destination::Tier(_) => Vec::new(),
         };
         let reserved = state.reserved_bytes();
-        let mut candidates = fleet::candidates(state, detector, now);
+        let mut candidates = roster::candidates(state, overview, now);
         candidates.retain_mut(|candidate| {
             let Some(row) = state.servers.get(&candidate.server) else { return false };
             let reserved = reserved.get(&row.id).copied().unwrap_or_default();
-            candidate.free_bytes = unreserved_bytes(row, detector).saturating_sub(reserved);
+            candidate.free_bytes = unreserved_bytes(row, overview).saturating_sub(reserved);
             let in_tier = row.tier().is_some_and(|tier| *destination == Destination::Tier(tier));
             !row.slow && (in_tier || named.contains(&row.id))
         });

@@ -48,7 +48,7 @@ impl Mover<'_> {
     /// Why the segment cannot reach its target, if it cannot.
     pub(super) fn failure(&self, record: &SegmentRecord, intent: &Intent) -> Option<String> {
         for &server in &intent.target {
-            let is_full = intent.is_incoming(server) && self.world.low.contains(&server);
+            let is_full = intent.is_incoming(server) && self.world.servers[server].disks.is_low;
             // A rollback needs a kept replica too, so the migration waits for it as long as repair would.
             let (role, grace) = if is_kept(&intent.source, &intent.target, server) {
                 ("kept server", self.world.timeouts.repair_delay.max(DESTINATION_GRACE))
@@ -167,7 +167,7 @@ impl Mover<'_> {
         surplus.retain(|member| member.replica != record.primary);
         surplus.sort_by_key(|m| {
             let is_sound = !intent.mismatched.contains(&m.replica);
-            (is_usable(m), is_sound, !world.low.contains(&m.server), intent.trusts(m))
+            (is_usable(m), is_sound, !world.servers[m.server].disks.is_low, intent.trusts(m))
         });
         let is_silent = |m: &&Member| !is_incoming(m) && !world.is_alive(m.server);
         let silent_sources = record.members.iter().filter(is_silent).count();

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     MetaConfig,
-    health::detector::{Detector, Heartbeat},
-    schedule::{Planner, plan::plan},
+    fleet::Heartbeat,
+    schedule::{Overview, Planner, plan::plan},
     state::{
         apply::recovery,
         command::{Active, ChangeSet, Command, CreateSegment},
@@ -40,7 +40,7 @@ fn ids(servers: &[u64]) -> Vec<ServerId> {
 /// A leader, and chunkservers that complete one step per tick.
 pub(crate) struct Model {
     pub(crate) log: World,
-    pub(crate) detector: Detector,
+    pub(crate) overview: Overview,
     pub(crate) now: u64,
     pub(crate) down: BTreeSet<u64>,
     planner: Planner,
@@ -60,7 +60,7 @@ impl Model {
         }
         let mut model = Self {
             log,
-            detector: Detector::new(1_000, 0),
+            overview: Overview::new(1_000, 0),
             now: 0,
             down: BTreeSet::new(),
             planner: Planner::default(),
@@ -89,7 +89,7 @@ impl Model {
             segments: None,
             primary: None,
         };
-        request::plan(&self.log.state, &self.detector, self.now, &request, &|_| None)
+        request::plan(&self.log.state, &self.overview, self.now, &request, &|_| None)
     }
 
     fn start(&mut self, to: &[u64]) -> Outcome {
@@ -136,7 +136,7 @@ impl Model {
         self.now += 400;
         for id in (1..=self.log.state.servers.len() as u64).filter(|id| !self.down.contains(id)) {
             let beat = Heartbeat { low: self.full.contains(&id), ..Heartbeat::default() };
-            self.detector.heard(ServerId(id), self.now, beat);
+            self.overview.detector.heard(ServerId(id), self.now, beat);
         }
         for record in self.records() {
             for command in self.reports(&record) {
@@ -147,7 +147,7 @@ impl Model {
         let timeouts = crate::leader::planning::timeouts(&config);
         let state = &self.log.state;
         for command in
-            plan(&mut self.planner, state, &mut self.detector, self.now, timeouts, &|_| None)
+            plan(&mut self.planner, state, &mut self.overview, self.now, timeouts, &|_| None)
         {
             self.commit(command);
         }

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::{TOLERANCE_MS, missed_since};
 use crate::{
-    health::detector::Millis,
+    fleet::Millis,
     state::{ClusterState, protection::PolicyRow, snapshot::SnapshotKey},
 };
 

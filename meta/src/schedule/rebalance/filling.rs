@@ -9,11 +9,9 @@ use super::{
     BATCH, Goal, Round, Server, Sizes, peers, replaced, request, shared_domains, transfer,
 };
 use crate::{
-    health::{
-        detector::{Detector, Millis},
-        space::{CLUSTER_HORIZON, SERVER_HORIZON, Scope, Usage},
-    },
-    schedule::migration::request::Request,
+    fleet::Millis,
+    health::space::{CLUSTER_HORIZON, SERVER_HORIZON, Scope, Usage},
+    schedule::{Overview, migration::request::Request},
     state::{ClusterState, rows::ServerRow},
 };
 
@@ -38,12 +36,12 @@ pub(super) fn plan(round: &mut Round<'_>) -> Option<Request> {
 /// A server name and a message for each filling server whose replicas cannot move.
 pub(crate) fn blocked(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     stored_bytes: Sizes<'_>,
 ) -> Vec<(String, String)> {
-    let space = detector.space_map();
-    let round = || Round::new(state, detector, now, Goal::FreeSpace, stored_bytes);
+    let space = &overview.forecasts.space;
+    let round = || Round::new(state, overview, now, Goal::FreeSpace, stored_bytes);
     let Some(round) = (!space.filling.is_empty()).then(round).flatten() else { return Vec::new() };
     let warning = |row: &ServerRow| {
         let usage = space.usage(Scope::Server(row.id));

@@ -9,11 +9,12 @@ use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
 use super::{BATCH, Goal, Round, Server, filling, peers, replaced, request, transfer};
 use crate::{
-    health::detector::{Detector, Liveness, Millis},
+    fleet::{Liveness, Millis},
     schedule::{
-        fleet,
+        Overview,
         migration::request::Request,
         placement::{Candidate, NEARLY_FULL},
+        roster,
     },
     state::{ClusterState, domains::shared_domains, size},
 };
@@ -47,12 +48,13 @@ fn fill(server: &Candidate) -> f64 {
 /// The servers that may give up replicas, the fullest first. Repair empties those that are slow or draining.
 fn sources(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     limits: Limits,
 ) -> Vec<Candidate> {
-    let is_up = |id| detector.beat(id).is_some() && detector.judge(id, now) == Liveness::Alive;
-    let mut sources = fleet::select(state, detector, |row| !row.gives_away() && is_up(row.id));
+    let mut sources = roster::select(state, overview, now, |row, status| {
+        !row.gives_away() && status.is_up() && status.liveness == Liveness::Alive
+    });
     sources.retain(|server| fill(server) >= limits.start && !is_relieved(state, server.server));
     sources.sort_by(|a, b| fill(b).total_cmp(&fill(a)));
     sources
@@ -68,14 +70,14 @@ fn is_relieved(state: &ClusterState, server: ServerId) -> bool {
 }
 
 /// The nearly full servers that no migration is relieving.
-pub(crate) fn nearly_full(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<ServerId> {
-    sources(state, detector, now, SHEDDING).iter().map(|source| source.server).collect()
+pub(crate) fn nearly_full(state: &ClusterState, overview: &Overview, now: Millis) -> Vec<ServerId> {
+    sources(state, overview, now, SHEDDING).iter().map(|source| source.server).collect()
 }
 
 /// The next migration, for the fullest server that has a replica to give up.
-pub(super) fn plan(round: &mut Round<'_>, detector: &Detector, now: Millis) -> Option<Request> {
+pub(super) fn plan(round: &mut Round<'_>, overview: &Overview, now: Millis) -> Option<Request> {
     let limits = if round.goal == Goal::Shed { SHEDDING } else { EVENING };
-    let sources = sources(round.state, detector, now, limits);
+    let sources = sources(round.state, overview, now, limits);
     // A receiver that would soon have to shed in turn is the last resort.
     let mut attempts = sources.iter().flat_map(|from| [(from, limits.stop), (from, f64::INFINITY)]);
     attempts.find_map(|(from, ceiling)| relieve(round, from.clone(), Limits { ceiling, ..limits }))

@@ -8,7 +8,7 @@ use tidewater_proto::{
     record::SegmentRecord,
 };
 
-use crate::{health::detector::Millis, schedule::World};
+use crate::{fleet::Millis, schedule::World};
 
 /// The timer for the activation of one epoch and token.
 #[derive(Clone, Copy, Debug)]

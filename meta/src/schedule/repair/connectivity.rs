@@ -15,10 +15,9 @@ use tidewater_proto::{
 
 use super::{members::MemberPlanner, spares::SparePool};
 use crate::{
-    health::{
-        clients::Link,
-        detector::{Liveness, Millis},
-        sides::Reach,
+    fleet::{
+        Liveness, Millis,
+        paths::{clients::Link, sides::Reach},
     },
     schedule::{World, change_set},
     state::{command::Command, domains::zone, rows::Topology},
@@ -163,15 +162,11 @@ impl Connectivity<'_> {
 
     /// Whether `other` is sound, but in a part of the cluster that has no connection with that of `server`.
     fn is_across_a_split(&self, server: ServerId, other: &Member) -> bool {
-        let World { servers, picture, .. } = *self.world;
-        let bridges = |&third: &ServerId| {
-            !self.world.is_dead(third)
-                && picture.works(third, server)
-                && picture.works(third, other.server)
-        };
+        let picture = self.world.picture;
+        let bridges = |third| picture.works(third, server) && picture.works(third, other.server);
         !self.world.is_down(other)
             && !picture.is_isolated(other.server)
-            && !servers.keys().any(bridges)
+            && !self.world.servers.live().any(bridges)
     }
 
     /// The members that would remain under `primary`, including itself.
@@ -199,7 +194,7 @@ impl Connectivity<'_> {
             || self.spares.has_spare_for(record, member.server);
         let may_recover = record.is_current(member.replica)
             && self.is_trusted(member)
-            && !world.sick.contains(&member.server);
+            && !world.servers[member.server].disks.is_sick;
         if !can_fill {
             Prospect::Blocked
         } else if member.replica == record.primary && record.is_served() {

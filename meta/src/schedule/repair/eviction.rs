@@ -20,7 +20,7 @@ use tidewater_proto::{
 
 use super::members::MemberPlanner;
 use crate::{
-    health::detector::{Liveness, Millis},
+    fleet::{Liveness, Millis},
     schedule::World,
     state::{command::Command, size},
 };
@@ -93,7 +93,7 @@ impl Evictions {
         self.last_batch_at.retain(|_, at| now < *at + REFILL_DELAY);
         self.shortages.retain(|server, shortage| {
             shortage.waiting.retain(|_, at| now < *at + REQUEST_TTL);
-            world.low.contains(server) && !shortage.waiting.is_empty()
+            world.servers[*server].disks.is_low && !shortage.waiting.is_empty()
         });
         for (&server, shortage) in &mut self.shortages {
             // Without a request since then, the writes may have succeeded or been refused.
@@ -203,8 +203,8 @@ fn can_serve_without(world: &World<'_>, record: &SegmentRecord, server: ServerId
     let is_sound = |member: &&Member| {
         member.server != server
             && world.liveness(member.server) == Liveness::Alive
-            && !world.low.contains(&member.server)
-            && !world.sick.contains(&member.server)
+            && !world.servers[member.server].disks.is_low
+            && !world.servers[member.server].disks.is_sick
             && !world.is_paused(member)
     };
     record.members.iter().filter(is_sound).count() >= MEMBERS_MIN

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{SegmentId, ServerId};
 
-use crate::{health::detector::Millis, schedule::World, state::size};
+use crate::{fleet::Millis, schedule::World, state::size};
 
 /// New replicas, each with the time of the first plan that found it promoted.
 ///

@@ -8,9 +8,9 @@ use tidewater_proto::{
     record::{Member, SegmentRecord, SetChange},
 };
 
-use super::{failed_rejoins::FailedRejoins, rejoin_backoff::RejoinBackoff, spares::SparePool};
+use super::spares::SparePool;
 use crate::{
-    health::detector::Millis,
+    fleet::Millis,
     schedule::{World, add_learner, change_set},
     state::{
         apply::{segments::LEARNERS_MAX, servers::run_of},
@@ -39,8 +39,6 @@ enum Away {
 /// Observations of learners and former members that persist between repair rounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LearnerHistory {
-    rejoins: RejoinBackoff,
-    pub(super) failed_rejoins: FailedRejoins,
     low_space: LowSpaceSince,
     /// The previous pass's timers. Only those of learners still low on space are carried over.
     low_space_before: LowSpaceSince,
@@ -48,10 +46,9 @@ pub(super) struct LearnerHistory {
 }
 
 impl LearnerHistory {
-    /// Drops expired backoffs, and the history of segments that no longer need repair. Call once per pass.
-    pub(super) fn prune(&mut self, segments: &BTreeSet<SegmentId>, now: Millis) {
+    /// Drops the history of segments that no longer need repair. Call once per pass.
+    pub(super) fn prune(&mut self, segments: &BTreeSet<SegmentId>) {
         self.replaced.retain(|(segment, _), _| segments.contains(segment));
-        self.rejoins.forget(now);
         self.low_space_before = std::mem::take(&mut self.low_space);
     }
 }
@@ -168,8 +165,8 @@ impl<'a> LearnerPlanner<'a> {
             return Some(now.saturating_sub(since));
         }
         // Its comparison and its first probes each take a few heartbeats. Its own server ends a pause after the repair delay.
-        (absent.is_some() || self.world.is_paused(former) || picture.is_unprobed(former.server))
-            .then_some(0)
+        let is_unprobed = self.world.servers[former.server].reach.is_unprobed;
+        (absent.is_some() || self.world.is_paused(former) || is_unprobed).then_some(0)
     }
 
     /// Lets passive learners resume joining once their servers are fast or too few members remain.
@@ -185,7 +182,7 @@ impl<'a> LearnerPlanner<'a> {
     /// Removes a learner that cannot catch up because its server has been low on space for too long.
     pub(super) fn abandon_low_space(&mut self, record: &SegmentRecord) -> Option<Command> {
         let now = self.world.now;
-        let crowded = record.joining().filter(|m| self.world.low.contains(&m.server));
+        let crowded = record.joining().filter(|m| self.world.servers[m.server].disks.is_low);
         let mut given_up = None;
         for learner in crowded {
             let since = self.history.low_space_before.get(&learner.replica).copied().unwrap_or(now);
@@ -196,14 +193,9 @@ impl<'a> LearnerPlanner<'a> {
         }
         let learner = given_up?;
         self.vacated.insert(learner.server);
-        self.spares.had_no_space(record.segment, learner.server);
         let as_of = (run_of(self.world.state, learner.server), record.epoch);
-        self.history.rejoins.mark_failed(
-            learner.replica,
-            as_of,
-            now,
-            self.world.timeouts.repair_delay,
-        );
+        let first = now.saturating_sub(self.world.timeouts.repair_delay);
+        self.spares.probation.had_no_space(record.segment, learner, as_of, first, now);
         let change = SetChange::Remove { replica: learner.replica };
         Some(change_set(record, change, "learner's server has no space"))
     }
@@ -231,12 +223,10 @@ impl<'a> LearnerPlanner<'a> {
         let mut commands = Vec::new();
         for former in former {
             let as_of = (run_of(self.world.state, former.server), record.epoch);
-            let is_due = self.history.rejoins.is_due(former.replica, as_of, self.world.now);
-            if self.history.rejoins.keeps_failing(former.replica) {
-                self.history.failed_rejoins.note(former.server, record.segment, self.world.now);
-            }
+            let is_due =
+                self.spares.probation.may_rejoin(record.segment, former, as_of, self.world.now);
             if is_due && self.spares.reserve_slot(former.server) {
-                self.history.rejoins.added(former.replica);
+                self.spares.probation.rejoined(former);
                 let source = LearnerSource::Former(former.replica);
                 commands.push(add_learner(record, source, "former member is back"));
             }
@@ -273,7 +263,7 @@ impl<'a> LearnerPlanner<'a> {
     /// spare is preferred. This happens when its server can reach meta but not its peers.
     fn is_flapping(&self, former: &Member) -> bool {
         let run = run_of(self.world.state, former.server);
-        let since = self.history.rejoins.failing_since(former.replica, run, self.world.now);
+        let since = self.spares.probation.failing_since(former, run, self.world.now);
         let delay = self.world.timeouts.repair_delay;
         since.is_some_and(|at| self.world.now.saturating_sub(at) >= delay)
     }

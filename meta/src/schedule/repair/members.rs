@@ -10,10 +10,8 @@ use tidewater_proto::{
 
 use super::{kept, may_shrink, spares::SparePool};
 use crate::{
-    health::{
-        detector::Liveness,
-        headroom::{Headroom, Part},
-    },
+    fleet::Liveness,
+    health::headroom::{Headroom, Part},
     schedule::{World, change_set, handover},
     state::command::{ChangeSet, Command},
 };
@@ -121,8 +119,8 @@ impl<'a> MemberPlanner<'a> {
     fn successor(&self, record: &SegmentRecord) -> Option<ReplicaId> {
         let rank = |m: &&Member| {
             let late = self.world.liveness(m.server) != Liveness::Alive;
-            let is_unfit =
-                !self.world.may_stay(m.server) || self.world.unstable.contains(&m.server);
+            let is_unfit = !self.world.may_stay(m.server)
+                || self.world.servers[m.server].probation.is_unstable();
             let is_cut_off = !self.world.may_lead(record, m.server)
                 || self.world.links.broken.contains(&(record.segment.volume, m.server));
             (late, is_cut_off, is_unfit, self.rank(record, m.server), m.server)
@@ -169,11 +167,10 @@ impl<'a> MemberPlanner<'a> {
         };
         let slow = |m: &&Member| self.world.is_slow(m.server);
         let primary = record.primary_member().server;
-        let sick = self.world.sick;
+        let is_sick = |id: ServerId| self.world.servers[id].disks.is_sick;
         if self.world.is_slow(primary) {
             // A server that is merely slow is still better than a sick one.
-            let is_better =
-                |id| !self.world.is_slow(id) || sick.contains(&primary) && !sick.contains(&id);
+            let is_better = |id| !self.world.is_slow(id) || is_sick(primary) && !is_sick(id);
             let successor = |m: &&Member| {
                 is_better(m.server)
                     && !self.world.is_dead(m.server)

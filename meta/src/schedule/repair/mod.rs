@@ -19,17 +19,14 @@
 //! | write that waits for a full server | see [`eviction`] |
 //! | full set with extra former members or learners that hold nothing of use | `Retire` |
 //!
-//! A set that stops or starts as a whole keeps its members; see [`crate::health::restarts`].
+//! A set that stops or starts as a whole keeps its members; see [`crate::fleet::restarts`].
 
 mod activation;
 pub(super) mod connectivity;
 pub(crate) mod eviction;
-mod failed_rejoins;
 mod incoming;
 pub(super) mod learners;
 mod members;
-pub(super) mod rejoin_backoff;
-mod spare_backoff;
 pub(super) mod spares;
 pub(crate) mod write_room;
 
@@ -44,16 +41,14 @@ use self::{
     activation::ActivationTimers,
     connectivity::Connectivity,
     eviction::Evictions,
-    failed_rejoins::FailedRejoins,
     incoming::Incoming,
     learners::{LearnerHistory, LearnerPlanner},
     members::MemberPlanner,
-    spare_backoff::SpareBackoff,
     spares::SparePool,
 };
 use super::{COMMANDS_MAX, World};
 use crate::{
-    health::{clients::Link, detector::Liveness},
+    fleet::{Liveness, paths::clients::Link, probation::Probation},
     state::command::Command,
 };
 
@@ -67,7 +62,6 @@ const WITHOUT_SLOW_MIN: usize = 2;
 pub(super) struct Repair {
     activation: ActivationTimers,
     learners: LearnerHistory,
-    spare_backoff: SpareBackoff,
     incoming: Incoming,
     pub(super) evictions: Evictions,
     /// The next segment of an unfinished pass.
@@ -80,21 +74,25 @@ pub(super) struct Repair {
 
 impl Repair {
     /// Drops the history of segments that the previous pass did not meet. Returns where a pass starts.
-    fn begin_pass(&mut self, world: &World<'_>) -> SegmentId {
+    fn begin_pass(&mut self) -> SegmentId {
         let examined: BTreeSet<_> = self.examined.drain(..).collect();
         self.activation.retain(&examined);
-        self.learners.prune(&examined, world.now);
-        self.spare_backoff.forget(world.now);
+        self.learners.prune(&examined);
         SegmentId::default()
     }
 
     /// Appends repairs to `commands`, stopping once it holds at least [`COMMANDS_MAX`].
-    pub(super) fn plan(&mut self, world: &World<'_>, commands: &mut Vec<Command>) {
-        let first = self.resume_at.take().unwrap_or_else(|| self.begin_pass(world));
+    pub(super) fn plan(
+        &mut self,
+        world: &World<'_>,
+        probation: &mut Probation,
+        commands: &mut Vec<Command>,
+    ) {
+        let first = self.resume_at.take().unwrap_or_else(|| self.begin_pass());
         let mut members = MemberPlanner::new(world);
         commands.extend(self.evictions.plan(world, &mut members));
         let evictions = &self.evictions;
-        let spares = SparePool::new(world, evictions, &mut self.spare_backoff, &mut self.incoming);
+        let spares = SparePool::new(world, evictions, probation, &mut self.incoming);
         let learners = LearnerPlanner::new(world, spares, &mut self.learners);
         let mut round = Round { world, evictions, members, learners };
         for (scanned, segment) in suspects(world, first).into_iter().enumerate() {
@@ -110,11 +108,6 @@ impl Repair {
                 commands.extend(planned);
             }
         }
-        self.learners.failed_rejoins.prune(world);
-    }
-
-    pub(super) fn failed_rejoins(&self) -> &FailedRejoins {
-        &self.learners.failed_rejoins
     }
 
     #[cfg(test)]
@@ -129,12 +122,14 @@ impl Repair {
 pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
     let index = &world.state.index;
     let limit = SCAN_MAX + 1;
-    // Skip servers with only retired replicas, which stay listed if the server never returns.
-    let dead = world.servers.keys().filter(|&&id| world.is_dead(id) && index.load(id).copies > 0);
-    let leaving = world.state.servers.iter().filter(|(_, row)| row.gives_away()).map(|(id, _)| id);
+    let troubled = world.servers.iter().filter(|&(id, status)| {
+        // Skip dead servers with only retired replicas, which stay listed if the server never returns.
+        status.liveness.is_dead() && index.load(id).copies > 0
+            || !world.may_stay(id)
+            || !status.disks.paused.is_empty()
+    });
     let mut segments: Vec<_> = index.unsettled.range(first..).take(limit).copied().collect();
-    for &server in dead.chain(leaving).chain(&world.pauses.servers).chain(&world.picture.affected())
-    {
+    for server in troubled.map(|(id, _)| id).chain(world.picture.affected()) {
         segments.extend(index.on_server_from(server, first).take(limit));
     }
     let cut_off =
@@ -237,7 +232,7 @@ pub(crate) fn may_shrink(
 /// Minimum number of members to keep when removing the slow one on `server`. A sick disk may block every commit, so
 /// its member leaves as a dead one would.
 fn kept(world: &World<'_>, record: &SegmentRecord, server: ServerId) -> usize {
-    if world.sick.contains(&server) {
+    if world.servers[server].disks.is_sick {
         return record.floor.into();
     }
     WITHOUT_SLOW_MIN.min(record.replicas.into()).max(record.floor.into())

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 
 use tidewater_proto::{
-    ids::{SegmentId, ServerId},
+    ids::ServerId,
     record::{Member, SegmentRecord},
 };
 
-use super::{
-    eviction::Evictions, incoming::Incoming, kept, spare_backoff::SpareBackoff, write_room,
-};
+use super::{eviction::Evictions, incoming::Incoming, kept, write_room};
 use crate::{
+    fleet::probation::Probation,
     health::headroom::{Headroom, Part, Transfer},
     schedule::{
         World, add_learner,
@@ -50,7 +49,7 @@ pub(super) struct SparePool<'a> {
     headroom: Headroom,
     /// Set once every spare is at its learner limit, to skip the search for thousands of waiting segments.
     all_are_busy: bool,
-    backoff: &'a mut SpareBackoff,
+    pub(super) probation: &'a mut Probation,
     incoming: &'a mut Incoming,
 }
 
@@ -58,13 +57,14 @@ impl<'a> SparePool<'a> {
     pub(super) fn new(
         world: &'a World<'a>,
         evictions: &'a Evictions,
-        backoff: &'a mut SpareBackoff,
+        probation: &'a mut Probation,
         incoming: &'a mut Incoming,
     ) -> Self {
         // A replica on a full server would either never catch up or cause the segment's writes to fail.
         let with_room = world.spares.iter().filter(|spare| !spare.low);
-        let spares =
-            with_room.filter(|spare| !(spare.slow && world.sick.contains(&spare.server))).collect();
+        let spares = with_room
+            .filter(|spare| !(spare.slow && world.servers[spare.server].disks.is_sick))
+            .collect();
         Self {
             world,
             evictions,
@@ -73,7 +73,7 @@ impl<'a> SparePool<'a> {
             incoming_bytes: incoming.review(world),
             headroom: world.headroom.clone(),
             all_are_busy: false,
-            backoff,
+            probation,
             incoming,
         }
     }
@@ -95,15 +95,10 @@ impl<'a> SparePool<'a> {
     /// Whether a former member stays out because its server is unstable and a stable spare can replace it. A set that
     /// accepts no writes takes the member back, which is quicker.
     pub(super) fn holds_out(&self, record: &SegmentRecord, former: &Member) -> bool {
-        let is_unstable = |server| self.world.unstable.contains(&server);
+        let is_unstable = |server: ServerId| self.world.servers[server].probation.is_unstable();
         is_unstable(former.server)
             && self.world.live_members(record) >= record.floor.into()
             && self.spares_of(record, When::Eventually).pick().is_some_and(|to| !is_unstable(to))
-    }
-
-    /// Temporarily excludes a server that ran out of space for the segment.
-    pub(super) fn had_no_space(&mut self, segment: SegmentId, server: ServerId) {
-        self.backoff.had_no_space(segment, server, self.world.now);
     }
 
     /// Whether a replica on a slow or draining server must be used for lack of alternatives. A slow replica
@@ -147,8 +142,8 @@ impl<'a> SparePool<'a> {
         let world = self.world;
         let can_catch_up = |replica: &Member| {
             !world.is_down(replica)
-                && !world.low.contains(&replica.server)
-                && !world.sick.contains(&replica.server)
+                && !world.servers[replica.server].disks.is_low
+                && !world.servers[replica.server].disks.is_sick
         };
         let slow_former = record.former.iter().filter(|former| world.is_slow(former.server));
         world.live_members(record) < usize::from(record.floor)
@@ -178,11 +173,12 @@ impl<'a> SparePool<'a> {
         for &candidate in self.spares.iter().filter(|spare| accepts_slow || !spare.slow) {
             let holds = record.copies().any(|member| member.server == candidate.server);
             let learners = self.learners_on(candidate);
-            let key = (record.segment, candidate.server);
+            // While another learner is being filled, any earlier failure counts, because a new learner restarts that transfer.
             let is_filled = record.joining().next().is_some();
-            let avoided = self.backoff.holds(key, is_filled, self.world.now);
+            let due = self.probation.spare_due(record.segment, candidate.server);
+            let avoided = due.is_some_and(|due| is_filled || self.world.now < due);
             let is_reachable = self.world.picture.works(primary, candidate.server)
-                && !(when == When::Now && self.world.picture.is_unprobed(candidate.server));
+                && !(when == When::Now && self.world.servers[candidate.server].reach.is_unprobed);
             if !holds && !avoided && is_reachable && learners < busy {
                 let copies = ReplicaCount { learners, ..candidate.copies };
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
@@ -238,7 +234,7 @@ impl<'a> SparePool<'a> {
             let segment = record.segment;
             let part = Part::Writes;
             self.headroom.record(Transfer { segment, part, from: None, to: server });
-            self.backoff.begun(record.segment, server, self.world.now);
+            self.probation.spare_chosen(record.segment, server, self.world.now);
             add_learner(record, LearnerSource::Spare(server), "member is gone")
         };
         picked.into_iter().map(add).collect()

@@ -6,8 +6,9 @@ use tidewater_proto::ids::SegmentId;
 
 use super::*;
 use crate::{
-    health::detector::{Detector, Heartbeat},
+    fleet::Heartbeat,
     schedule::{
+        Overview,
         migration::request::{self, Destination},
         placement::NEARLY_FULL,
         rebalance::Goal,
@@ -21,7 +22,7 @@ pub(super) const SEGMENT_MIB: u64 = 64;
 
 pub(super) struct Cluster {
     pub(super) log: Log,
-    pub(super) detector: Detector,
+    pub(super) overview: Overview,
     /// The size of each segment in MiB.
     sizes: Vec<u64>,
 }
@@ -31,16 +32,16 @@ impl Cluster {
     pub(super) fn new(capacities: &[u64]) -> Self {
         let mut log = Log { state: ClusterState::default(), revision: 0 };
         log.run(Command::init("test".to_owned(), SEGMENT_MIB * MIB)).unwrap();
-        let mut detector = Detector::new(1_000, 0);
+        let mut overview = Overview::new(1_000, 0);
         for (id, mib) in (1..).zip(capacities) {
             let mut server = register(id, id);
             server.devices[0].capacity_bytes = mib * MIB;
             log.run(Command::RegisterServer(server)).unwrap();
-            detector.heard(ServerId(id), 0, Heartbeat::default());
+            overview.detector.heard(ServerId(id), 0, Heartbeat::default());
         }
         let volume = CreateVolume { size_bytes: 1 << 40, ..volume("v", 3) };
         log.run(Command::CreateVolume(volume)).unwrap();
-        Self { log, detector, sizes: Vec::new() }
+        Self { log, overview, sizes: Vec::new() }
     }
 
     pub(super) fn row(&mut self, id: u64) -> &mut crate::state::rows::ServerRow {
@@ -73,12 +74,12 @@ impl Cluster {
     /// Adds an empty segment where placement wants it.
     fn place(&mut self) {
         let next = segment(self.sizes.len() as u32);
-        let placed = fleet::place(&self.log.state, &self.detector, 0, next, 3, true, false);
+        let placed = roster::place(&self.log.state, &self.overview, 0, next, 3, true, false);
         self.add(&placed.unwrap().iter().map(|server| server.0).collect::<Vec<_>>(), 0);
     }
 
     fn fills(&self) -> Vec<f64> {
-        fleet::if_all_were_up(&self.log.state, &self.detector).iter().map(|c| c.fill(0)).collect()
+        roster::if_all_were_up(&self.log.state, &self.overview).iter().map(|c| c.fill(0)).collect()
     }
 
     /// Carries out migrations until no goal wants one, and returns the number of replicas moved.
@@ -86,11 +87,11 @@ impl Cluster {
         let mut moved = 0;
         for _ in 0..500 {
             let state = &self.log.state;
-            let detector = &self.detector;
+            let overview = &self.overview;
             let sizes = |segment: SegmentId| Some(self.sizes[segment.index as usize] * MIB);
-            let plan = |&goal| rebalance::plan(state, detector, 0, goal, &sizes);
+            let plan = |&goal| rebalance::plan(state, overview, 0, goal, &sizes);
             let Some(request) = goals.iter().find_map(plan) else { return moved };
-            let start = request::plan(state, detector, 0, &request, &sizes).unwrap();
+            let start = request::plan(state, overview, 0, &request, &sizes).unwrap();
             crate::state::apply::migration::prepare(state, &start).expect("it is admitted");
             let Destination::Exact(targets) = request.destination else { panic!("inexact") };
             for (index, target) in targets {

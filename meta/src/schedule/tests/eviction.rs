@@ -41,10 +41,10 @@ impl Cluster {
                 spare.low = self.low.contains(&spare.server);
             }
             let commands = self.planner.plan(&World {
-                low: &self.low,
                 unreadable: &self.unreadable,
                 sizes: &|_| Some(1 << 36),
                 ..world(&self.log.state, &self.servers, &spares, self.now)
+                    .with(&self.low, |status| status.disks.is_low = true)
             });
             for command in commands {
                 self.log.run(command).expect("accepted");

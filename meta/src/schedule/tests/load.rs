@@ -6,21 +6,18 @@ use tidewater_proto::ids::SegmentId;
 
 use super::*;
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat},
-        headroom::tests::load_map,
-        space::SpaceMap,
-    },
-    schedule::{fleet, migration::tests::Model},
+    fleet::Heartbeat,
+    health::{headroom::tests::load_map, space::SpaceMap},
+    schedule::{Overview, migration::tests::Model, roster},
     state::command::CreateSegment,
     testing::volume,
 };
 
 /// Places 20 new segments, of one volume or of 20. Returns the replica counts by server and the number of sets.
-fn place(mut detector: Detector, volumes: u64) -> (Vec<ReplicaCount>, usize) {
+fn place(mut overview: Overview, volumes: u64) -> (Vec<ReplicaCount>, usize) {
     let mut log = Log::new(6);
     let mut sets = BTreeSet::new();
-    (1..=6).for_each(|id| detector.heard(ServerId(id), 0, Heartbeat::default()));
+    (1..=6).for_each(|id| overview.detector.heard(ServerId(id), 0, Heartbeat::default()));
     for id in 0..volumes {
         log.run(Command::CreateVolume(volume(&format!("v{id}"), 3))).unwrap();
     }
@@ -28,18 +25,18 @@ fn place(mut detector: Detector, volumes: u64) -> (Vec<ReplicaCount>, usize) {
         let segment = SegmentId { volume: VolumeId(1 + n % volumes), index: (n / volumes) as u32 };
         let row = log.state.volumes.get(&segment.volume).unwrap();
         let servers =
-            fleet::place_for(&log.state, &detector, 0, row, segment.index, true, true).unwrap();
-        detector.headroom_mut().record_placement(segment, &servers);
+            roster::place_for(&log.state, &overview, 0, row, segment.index, true, true).unwrap();
+        overview.forecasts.headroom.record_placement(segment, &servers);
         sets.insert(servers.iter().copied().collect::<BTreeSet<_>>());
         log.run(Command::CreateSegment(CreateSegment { segment, servers })).unwrap();
     }
     ((1..=6).map(|id| log.state.index.load(ServerId(id))).collect(), sets.len())
 }
 
-fn forecast(peaks: &[f32], loads: &[[f32; 2]]) -> Detector {
-    let mut detector = Detector::new(1_000, 0);
-    detector.set_load_map(Arc::new(load_map(peaks, loads)));
-    detector
+fn forecast(peaks: &[f32], loads: &[[f32; 2]]) -> Overview {
+    let mut overview = Overview::new(1_000, 0);
+    overview.forecasts.headroom.set_map(Arc::new(load_map(peaks, loads)));
+    overview
 }
 
 #[test]
@@ -66,21 +63,21 @@ fn new_segments_count_their_own_load() {
 #[test]
 fn low_forecast_changes_no_placement() {
     let peaks = [0.4, 0.3, 0.0, 0.1, 0.2, 0.0];
-    assert_eq!(place(forecast(&peaks, &[]), 1), place(Detector::new(1_000, 0), 1));
+    assert_eq!(place(forecast(&peaks, &[]), 1), place(Overview::new(1_000, 0), 1));
 }
 
 #[test]
 fn new_segments_avoid_a_filling_server() {
-    let mut detector = Detector::new(1_000, 0);
-    detector
-        .set_space_map(Arc::new(SpaceMap { filling: [ServerId(1)].into(), ..SpaceMap::default() }));
-    assert_eq!(place(detector, 1).0[0].copies, 0);
+    let mut overview = Overview::new(1_000, 0);
+    overview.forecasts.space =
+        Arc::new(SpaceMap { filling: [ServerId(1)].into(), ..SpaceMap::default() });
+    assert_eq!(place(overview, 1).0[0].copies, 0);
 }
 
 /// A model whose segments are on servers 1 to 3, led by server 1.
 fn model(peaks: &[f32], loads: &[[f32; 2]]) -> Model {
     let mut model = Model::new(peaks.len() as u64, loads.len() as u32);
-    model.detector.set_load_map(Arc::new(load_map(peaks, loads)));
+    model.overview.forecasts.headroom.set_map(Arc::new(load_map(peaks, loads)));
     model
 }
 
@@ -129,9 +126,9 @@ fn restarted_servers_regain_primaries_in_a_busy_cluster() {
 #[test]
 fn rebalancer_moves_cold_replicas_first_and_respects_headroom() {
     let moved = |peak: f32, loads: &[[f32; 2]]| {
-        let Model { log, detector, now, .. } = model(&[0.3, 0.3, 0.3, peak], loads);
+        let Model { log, overview, now, .. } = model(&[0.3, 0.3, 0.3, peak], loads);
         let request =
-            rebalance::plan(&log.state, &detector, now, rebalance::Goal::EvenOut, &|_| None);
+            rebalance::plan(&log.state, &overview, now, rebalance::Goal::EvenOut, &|_| None);
         match request.map(|request| request.destination) {
             Some(migration::request::Destination::Exact(targets)) => targets.into_keys().collect(),
             _ => Vec::new(),
@@ -147,11 +144,11 @@ fn rebalancer_moves_cold_replicas_first_and_respects_headroom() {
 
 #[test]
 fn rebalancer_uses_reported_sizes() {
-    let Model { mut log, detector, now, .. } = Model::new(4, 4);
+    let Model { mut log, overview, now, .. } = Model::new(4, 4);
     for id in 1..=4 {
         log.state.servers.get_mut(&ServerId(id)).unwrap().devices[0].capacity_bytes = 100_000;
     }
     let plan =
-        |bytes| rebalance::plan(&log.state, &detector, now, rebalance::Goal::EvenOut, &|_| bytes);
+        |bytes| rebalance::plan(&log.state, &overview, now, rebalance::Goal::EvenOut, &|_| bytes);
     assert!(plan(None).is_none() && plan(Some(10_000)).is_some());
 }

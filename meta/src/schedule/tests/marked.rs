@@ -1,7 +1,10 @@
 //! Servers that are slow or drained.
 
 use super::*;
-use crate::state::rows::EventKind;
+use crate::{
+    fleet::{Heartbeat, latencies::Sample},
+    state::rows::EventKind,
+};
 
 /// Plans for one record where servers are slow.
 fn plan_with_slow(record: &SegmentRecord, slow: &[u64]) -> Vec<Command> {
@@ -209,26 +212,41 @@ fn a_drained_server_drops_each_replica_once_it_is_replaced() {
     assert_eq!(learners(&plan_with(&short(), &[], &[3])), spare(4));
 }
 
+/// Plans every 100 ms, after a heartbeat of each server. Returns the times at which a mark changes.
+fn mark_changes(
+    log: &mut Log,
+    duration: Millis,
+    beat: impl Fn(ServerId, Millis) -> Heartbeat,
+) -> Vec<Millis> {
+    let mut planner = Planner::default();
+    let mut overview = Overview::new(TIMEOUTS.dead_after, 0);
+    let mut changed = Vec::new();
+    for now in (0..duration).step_by(100) {
+        for &id in log.state.servers.keys() {
+            overview.detector.heard(id, now, beat(id, now));
+        }
+        for command in plan::plan(&mut planner, &log.state, &mut overview, now, TIMEOUTS, &|_| None)
+        {
+            log.run(command).expect("applied");
+            changed.push(now);
+        }
+    }
+    changed
+}
+
+fn measuring(latencies: &[(u64, u64)]) -> Heartbeat {
+    let sample =
+        |&(id, micros): &(u64, u64)| Sample { subject: ServerId(id), micros, deducted_us: 0 };
+    Heartbeat { latencies: latencies.iter().map(sample).collect(), ..Heartbeat::default() }
+}
+
 #[test]
 fn a_server_far_slower_than_its_peers_is_marked_slow() {
     let mut log = Log::new(6);
-    let servers = servers(&[]);
-    let mut planner = Planner::default();
-    let edge = |observer: u64, subject: u64, micros| {
-        Edge::new(ServerId(observer), ServerId(subject), micros)
+    let beat = |id: ServerId, _| {
+        measuring(if id.0 == 1 { &[(1, 900), (2, 1_500), (3, 200_000)] } else { &[] })
     };
-    let edges = [edge(1, 1, 900), edge(1, 2, 1_500), edge(1, 3, 200_000)];
-    let mut marked = Vec::new();
-    for now in (0..4_000).step_by(100) {
-        let state = &log.state;
-        let spares = &[][..];
-        let world = World { edges: &edges, ..world(state, &servers, spares, now) };
-        for command in planner.plan(&world) {
-            log.run(command).expect("applied");
-            marked.push(now);
-        }
-    }
-    assert_eq!(marked, [1_500], "once");
+    assert_eq!(mark_changes(&mut log, 4_000, beat), [1_500], "once");
     assert!(log.state.servers.get(&ServerId(3)).expect("registered").slow);
     let reported = log.state.events.iter().last().map(|(_, event)| event.kind);
     assert_eq!(reported, Some(EventKind::ServerSlow));
@@ -242,22 +260,15 @@ fn learners_per_segment_are_limited() {
 #[test]
 fn sick_server_is_marked_at_once_and_cleared_after_the_hold() {
     for (count, sick, expected) in [(6, 1, true), (2, 1, true), (2, 2, false)] {
-        let mut log = Log::new(count);
-        let mut planner = Planner::default();
-        let mut changed = Vec::new();
-        let mut servers = servers(&[]);
-        servers.retain(|id, _| id.0 <= count);
-        // The journals are always fast.
-        let edges: Vec<_> = servers.keys().map(|&id| Edge::new(id, id, 900)).collect();
         let hold = TIMEOUTS.slow.hold;
-        for now in (0..4 * hold).step_by(100) {
-            let sick = &(1..=sick).filter(|_| now <= 2 * hold).map(ServerId).collect();
-            let world = World { edges: &edges, sick, ..world(&log.state, &servers, &[], now) };
-            for command in planner.plan(&world) {
-                log.run(command).expect("applied");
-                changed.push(now);
+        let changed = mark_changes(&mut Log::new(count), 4 * hold, |id, now| {
+            // The journals are always fast.
+            let mut beat = measuring(&[(id.0, 900)]);
+            if id.0 <= sick && now <= 2 * hold {
+                beat.health.sick_disks.push(tidewater_proto::rpc::SickDisk::default());
             }
-        }
+            beat
+        });
         assert_eq!(changed, if expected { vec![0, 3 * hold] } else { vec![] }, "{sick} of {count}");
     }
 }

@@ -1,26 +1,33 @@
 //! Replicas whose devices are paused, and servers that have been slow for a short time.
 
 use super::*;
-use crate::schedule::pauses::BLOCKING_PAUSE_MAX;
+use crate::schedule::world::BLOCKING_PAUSE_MAX;
 
-fn plan_with(record: &SegmentRecord, pauses: &Pauses) -> Vec<Command> {
+type Changed = Vec<(ServerId, ServerStatus)>;
+
+fn plan_with(record: &SegmentRecord, changed: &Changed) -> Vec<Command> {
     let mut log = Log::new(6);
     log.state.put_segment(record.clone());
-    for &server in pauses.slow_for.keys() {
-        let mark = UpdateServer { slow: Some(true), ..UpdateServer::of(server) };
-        log.run(Command::UpdateServer(mark)).expect("marked");
-    }
     let servers = servers(&[]);
-    Planner::default()
-        .plan(&World { pauses, ..world(&log.state, &servers, &spares(&servers), NOW) })
+    let spares = spares(&servers);
+    let mut world = world(&log.state, &servers, &spares, NOW);
+    world.servers.0.extend(changed.iter().cloned());
+    Planner::default().plan(&world)
 }
 
-fn paused(replicas: &[u64], duration: Millis) -> Pauses {
-    let mut pauses = Pauses::default();
-    for now in [NOW - duration, NOW] {
-        pauses.update(replicas.iter().map(|&id| (ServerId(id), ReplicaId(id))), now);
-    }
-    pauses
+fn paused(replicas: &[u64], duration: Millis) -> Changed {
+    let pause = |&id: &u64| {
+        let mut status = ServerStatus::default();
+        status.disks.paused.insert(ReplicaId(id), NOW - duration);
+        (ServerId(id), status)
+    };
+    replicas.iter().map(pause).collect()
+}
+
+fn slow_for(time: Millis) -> Changed {
+    let mut status = ServerStatus::default();
+    status.speed.slow_for = Some(time);
+    vec![(ServerId(3), status)]
 }
 
 #[test]
@@ -50,7 +57,6 @@ fn a_spare_is_added_only_if_a_device_pause_keeps_blocking_the_set() {
 
 #[test]
 fn a_replica_on_a_slow_server_stays_a_learner_until_the_repair_delay_ends() {
-    let slow_for = |time| Pauses { slow_for: [(ServerId(3), time)].into(), ..Pauses::default() };
     let brief = slow_for(TIMEOUTS.repair_delay - 1);
     assert_eq!(learners(&plan_with(&short(), &brief)), [LearnerSource::Slow(ReplicaId(3))]);
     let following = SegmentRecord {

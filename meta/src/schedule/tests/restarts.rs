@@ -4,11 +4,11 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat},
+    fleet::{
+        Heartbeat,
         restarts::{START_WINDOW, STOP_WINDOW},
     },
-    schedule::fleet,
+    schedule::{Overview, roster},
 };
 
 const STEP: Millis = 100;
@@ -29,26 +29,30 @@ fn first_removal(absences: [Absence; 3]) -> Option<Millis> {
     let mut log = Log::new(3);
     let record = SegmentRecord { floor: 2, ..record(&[1, 2, 3]) };
     log.state.put_segment(record.clone());
-    let mut detector = Detector::new(TIMEOUTS.dead_after, 0);
+    let mut overview = Overview::new(TIMEOUTS.dead_after, 0);
     let mut planner = Planner::default();
     (0..200).map(|step| step * STEP).find(|&now| {
         let runs = |a: &Absence| now < a.exits || now >= a.returns;
         for (id, absence) in (1..).zip(&absences).filter(|(_, absence)| runs(absence)) {
             if now == absence.returns {
-                detector.restarted(ServerId(id), now);
+                overview.detector.heartbeats.restarted(ServerId(id), now);
             }
             let leaving = (absence.stops..absence.exits).contains(&now);
-            detector.heard(ServerId(id), now, Heartbeat { leaving, ..Heartbeat::default() });
+            overview.detector.heard(
+                ServerId(id),
+                now,
+                Heartbeat { leaving, ..Heartbeat::default() },
+            );
         }
         let planned =
-            super::plan::plan(&mut planner, &log.state, &mut detector, now, TIMEOUTS, &|_| None);
+            super::plan::plan(&mut planner, &log.state, &mut overview, now, TIMEOUTS, &|_| None);
         let shrinks =
             |c: &SetChange| matches!(c, SetChange::Remove { .. } | SetChange::Replace { .. });
         // A member stays silent for a lease after its restart.
         let is_silent = |a: &Absence| (a.exits..a.returns + 1_000).contains(&now);
         let mut silent = (1..).zip(&absences).skip(1).filter(|(_, absence)| is_silent(absence));
         let is_granted =
-            |id| fleet::judge(&log.state, &detector, now, &record, ReplicaId(id)).is_some();
+            |id| roster::judge(&log.state, &overview, now, &record, ReplicaId(id)).is_some();
         changes(&planned).iter().any(shrinks)
             || runs(&absences[0]) && silent.any(|(id, _)| is_granted(id))
     })

@@ -7,8 +7,10 @@ use super::{
     *,
 };
 use crate::{
-    health::detector::Detector,
-    schedule::rebalance::{Goal, fragments, spread},
+    schedule::{
+        Overview,
+        rebalance::{Goal, fragments, spread},
+    },
     state::{erasure::Change, migration::Home},
 };
 
@@ -57,7 +59,7 @@ fn failure_domain_risk_is_reported_only_while_a_move_would_help() {
 #[test]
 fn a_zone_that_is_down_counts_and_a_draining_one_does_not() {
     let mut cluster = cluster(&["/a", "/a", "/b", "/c"]);
-    cluster.detector.forget(ServerId(4));
+    cluster.overview.detector.forget(ServerId(4));
     assert_eq!(cluster.settle(&GOALS), 0);
     assert!(messages(&cluster.log.state).contains("zone a"));
     cluster.row(4).draining = true;
@@ -91,8 +93,8 @@ fn rebalancing_clears_every_finding_and_placement_raises_none() {
         cluster.settle(&GOALS);
         for replicas in 2..=5 {
             let state = &cluster.log.state;
-            let detector = &cluster.detector;
-            let placed = fleet::place(state, detector, 0, segment(9), replicas, true, false);
+            let overview = &cluster.overview;
+            let placed = roster::place(state, overview, 0, segment(9), replicas, true, false);
             cluster.add(&placed.unwrap().iter().map(|server| server.0).collect::<Vec<_>>(), 1);
         }
         assert_eq!(messages(&cluster.log.state), "", "seed {seed}");
@@ -105,7 +107,7 @@ fn fragments_leave_a_zone_that_holds_more_than_the_parity() {
     let mut log = Log::coded(8);
     label(&mut log.state, &["/a", "/b", "/c", "/a", "/a", "/a", "/b", "/c"]);
     let plan = |log: &Log| {
-        let candidates = fleet::if_all_were_up(&log.state, &Detector::new(1_000, 0));
+        let candidates = roster::if_all_were_up(&log.state, &Overview::new(1_000, 0));
         fragments::plan(&log.state, &candidates)
     };
     for _ in 0..2 {
@@ -134,7 +136,7 @@ fn a_fragment_leaves_a_nearly_full_server_if_another_has_room_and_spreads_it_as_
     ] {
         let mut log = Log::coded(7);
         label(&mut log.state, &[&zones[..], &[spare_zone]].concat());
-        let mut candidates = fleet::if_all_were_up(&log.state, &Detector::new(1_000, 0));
+        let mut candidates = roster::if_all_were_up(&log.state, &Overview::new(1_000, 0));
         for (index, percent) in [0, 6].into_iter().zip(used_percent) {
             candidates[index].free_bytes = candidates[index].capacity_bytes / 100 * (100 - percent);
         }

@@ -1,7 +1,7 @@
 //! Servers that keep crashing or falling silent.
 
 use super::*;
-use crate::health::detector::{Detector, Heartbeat};
+use crate::fleet::{Detector, Heartbeat};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -13,7 +13,9 @@ enum Fault {
 /// Returns the seconds in which any of four servers is unstable. The first `failing` servers have `fault` for the 2 s
 /// before each of the given times.
 fn unstable_seconds(fault: Fault, failing: u64, times: &[u64]) -> Vec<u64> {
+    let state = Log::new(4).state;
     let mut detector = Detector::new(1_000, 0);
+    let mut probation = Probation::default();
     let is_unstable = |second: &u64| {
         let away = |second| times.iter().any(|&at| (at - 2..at).contains(&second));
         let returns = times.iter().filter(|&at| at <= second).count() as u64;
@@ -22,13 +24,16 @@ fn unstable_seconds(fault: Fault, failing: u64, times: &[u64]) -> Vec<u64> {
             let run = RunId(if fails && !matches!(fault, Fault::Silence) { returns } else { 0 });
             let leaving = fails && matches!(fault, Fault::Restart) && away(second + 1);
             let now = second * 1_000 + tenth * 100;
-            detector.tick(now);
+            detector.heartbeats.tick(now);
             if !(fails && away(*second)) {
                 detector.heard(ServerId(id), now, Heartbeat { run, leaving, ..Default::default() });
             }
         }
-        assert_eq!(detector.unstable_findings().len(), detector.unstable().len());
-        !detector.unstable().is_empty()
+        let now = second * 1_000 + 900;
+        detector.review(&state, &mut probation, now);
+        Statuses::of_all(&state, &detector, now)
+            .iter()
+            .any(|(_, status)| status.probation.is_unstable())
     };
     (0..800).filter(is_unstable).collect()
 }
@@ -58,7 +63,8 @@ fn an_unstable_server_is_held_out_only_while_a_stable_spare_exists() {
             spare.unstable = BTreeSet::contains(&unstable, &spare.server);
             spare.copies.learners = learners_each;
         }
-        let world = World { unstable: &unstable, ..world(&log.state, &servers, &spares, NOW) };
+        let world = world(&log.state, &servers, &spares, NOW)
+            .with(&unstable, |status| status.probation.failed_within = Some(1_000));
         learners(&Planner::default().plan(&world))
     };
     let former = LearnerSource::Former(ReplicaId(3));

@@ -8,7 +8,8 @@ use tidewater_proto::ids::{SessionId, Token};
 
 use super::request::{Intent, Request};
 use crate::{
-    health::{detector::Millis, holders::Holders, succession::Fate},
+    fleet::Millis,
+    health::{holders::Holders, succession::Fate},
     service::keys,
     state::{
         ClusterState,

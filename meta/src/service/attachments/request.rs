@@ -5,7 +5,8 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use crate::{
     consensus::{Failure, Reply},
-    health::{detector::Millis, succession::Claim},
+    fleet::Millis,
+    health::succession::Claim,
     service::{keys, wire},
     state::{
         ClusterState,

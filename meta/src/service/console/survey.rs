@@ -12,7 +12,7 @@ use tidewater_proto::ids::{ServerId, VolumeId};
 use super::Console;
 use crate::{
     diagnosis::Findings,
-    health::detector::{Liveness, Millis},
+    fleet::{Liveness, Millis},
     leader::health::VOLUME_BATCH,
     state::ClusterState,
     sync::lock,
@@ -121,9 +121,9 @@ pub(crate) fn stored(console: &Console) -> Arc<BTreeMap<VolumeId, Stored>> {
 pub(crate) fn servers_down(console: &Console) -> BTreeSet<ServerId> {
     let view = console.consensus.view();
     let now = console.consensus.now();
-    let detector = console.fleet.detector();
+    let overview = console.fleet.overview();
     let servers = view.state.servers.iter().map(|(&id, _)| id);
-    servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect()
+    servers.filter(|&id| overview.detector.judge(id, now) != Liveness::Alive).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use crate::{
     consensus::{Failure, Reply},
-    health::detector::Liveness,
+    fleet::Liveness,
     state::outcome::Rejected,
 };
 

@@ -10,7 +10,8 @@ use tidewater_proto::{
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Reply},
-    health::{detector::Liveness, holders::LATE_AFTER},
+    fleet::Liveness,
+    health::holders::LATE_AFTER,
     leader::{
         health::{Reviewer, peers},
         host_names,
@@ -83,7 +84,7 @@ pub(super) fn group(reviewer: &Reviewer, term: u64) -> BTreeMap<String, rpc::Hos
         let label = &row.topology.host;
         let host =
             hosts.entry(if label.is_empty() { id.to_string() } else { label.clone() }).or_default();
-        let up = !matches!(fleet.detector().judge(id, now), Liveness::Dead { .. });
+        let up = !matches!(fleet.overview().detector.judge(id, now), Liveness::Dead { .. });
         let address = row.address.control.ip().to_string();
         host.servers.push(rpc::HostProcess { id: id.0, up, address });
         host.replicas += state.index.load(id).copies + state.index.erasure.count(id).all;

@@ -77,8 +77,8 @@ pub(super) async fn start_host_maintenance(
 fn handovers(reviewer: &Reviewer, host: &rpc::Host) -> Vec<Command> {
     let Reviewer { consensus, fleet, .. } = reviewer;
     let reliable = outages::reliable_servers(consensus, fleet, &[]);
-    let detector = fleet.detector().clone();
-    let picture = detector.paths.picture();
+    let overview = fleet.overview().clone();
+    let picture = overview.detector.paths.picture();
     let state = &consensus.view().state;
     let mut added = BTreeMap::<ServerId, u32>::new();
     let mut commands = Vec::new();

@@ -15,7 +15,8 @@ use super::{list, meta_ids, move_leadership, server_ids, waiting, withdraw};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     diagnosis::removal::Departure,
-    health::{detector::Liveness, holders::EXPIRE_AFTER},
+    fleet::Liveness,
+    health::holders::EXPIRE_AFTER,
     issuer::Issuing,
     leader::{health::Reviewer, jobs::Jobs},
     schedule::jobs::{JobId, Sources},
@@ -29,13 +30,15 @@ use crate::{
 
 /// `confirmed` is the host as the operator saw it.
 fn departure<'a>(sources: &Sources<'a>, confirmed: &rpc::Host) -> Departure<'a> {
-    let Sources { state, detector, now, .. } = *sources;
-    let is_up = |id: &ServerId| !matches!(detector.judge(*id, now), Liveness::Dead { .. });
+    let Sources { state, overview, now, .. } = *sources;
+    let is_up = |id: &ServerId| !matches!(overview.detector.judge(*id, now), Liveness::Dead { .. });
     let up: BTreeSet<_> = state.servers.keys().copied().filter(is_up).collect();
     let was_down = confirmed.servers.iter().filter(|own| !own.up).map(|own| ServerId(own.id));
     let lost = was_down.filter(|id| !up.contains(id)).collect();
-    let chunks =
-        up.iter().filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.health.unreadable);
+    let chunks = up
+        .iter()
+        .filter_map(|&id| overview.detector.beat(id))
+        .flat_map(|beat| &beat.health.unreadable);
     let unreadable =
         chunks.map(|at| SegmentId { volume: VolumeId(at.volume), index: at.index }).collect();
     Departure { state, leaving: server_ids(confirmed), lost, up, unreadable }
@@ -153,7 +156,7 @@ pub(super) async fn advance(
         removed => removed?,
     };
     for &server in &row.servers {
-        reviewer.fleet.detector().forget(server);
+        reviewer.fleet.overview().detector.forget(server);
         reviewer.fleet.registrations().forget(server);
     }
     match revoke(consensus, issuing, publishing, &row).await {

@@ -56,7 +56,7 @@ pub(super) async fn get_locality(
         (models.time_ms, models.volumes.get(&volume).and_then(|model| model.outlook.hold))
     });
     let (round_ms, hold) = last_round.await?;
-    let readers = Arc::clone(&fleet.detector().readers);
+    let readers = Arc::clone(&fleet.overview().forecasts.readers);
     let frame = &telemetry.current();
     let wall_ms = consensus.wall_ms();
     let state = &consensus.view().state;
@@ -109,7 +109,7 @@ pub(super) async fn follow_now(
     refresh_sizes(consensus, telemetry, volume).await;
     // Admission also makes a retry wait for an earlier attempt.
     let _admission = jobs.admit().await?;
-    let readers = Arc::clone(&fleet.detector().readers);
+    let readers = Arc::clone(&fleet.overview().forecasts.readers);
     let reader = reader_of(&readers, volume).map_err(refusal)?;
     let reply = |state: &ClusterState, migration: Option<&MigrationRow>| rpc::FollowNowReply {
         host: reader.location.host.clone(),
@@ -177,12 +177,12 @@ async fn choose_targets(
 ) -> Reply<Result<Targets, Hold>> {
     let consensus = Arc::clone(consensus);
     let telemetry = Arc::clone(telemetry);
-    let detector = fleet.detector().clone();
+    let overview = fleet.overview().clone();
     let reader = reader.clone();
     let planned = predictor.read_monitor(move |monitor| {
         let sources = Sources {
             live: &consensus.live,
-            detector: &detector,
+            overview: &overview,
             now: consensus.now(),
             wall_ms: consensus.wall_ms(),
             stored_bytes: &|segment| telemetry.stored_bytes(segment),

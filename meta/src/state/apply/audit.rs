@@ -9,7 +9,7 @@ use tidewater_proto::{
 
 use super::restore;
 use crate::{
-    health::{detector::Liveness, slowness::Limits},
+    fleet::{ServerStatus, Statuses, slowness::Limits},
     schedule::{Planner, Timeouts, World as Seen},
     state::{
         ClusterState,
@@ -185,8 +185,8 @@ impl Audited {
 
     /// Runs the planner at time `ms` and applies its commands.
     fn plan_after(&mut self, planner: &mut Planner, ms: u64) {
-        let alive = |(&id, _): (&ServerId, _)| (id, Liveness::Alive);
-        let servers = self.world.state.servers.iter().map(alive).collect();
+        let alive = |(&id, _): (&ServerId, _)| (id, ServerStatus::default());
+        let servers = Statuses(self.world.state.servers.iter().map(alive).collect());
         let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
         let timeouts = Timeouts {
             dead_after: 1_000,
@@ -198,27 +198,18 @@ impl Audited {
         let state = &self.world.state;
         let spares = &[][..];
         let now = ms;
-        let edges = &[][..];
-        let low = &BTreeSet::new();
         let headroom = &crate::health::headroom::Headroom::default();
-        let restarts = &crate::health::restarts::Restarts::default();
         let sizes = &|_| None;
         let seen = Seen {
-            unstable: &BTreeSet::new(),
             activations: &[],
             state,
-            servers: &servers,
-            restarts,
+            servers,
             spares,
             now,
             timeouts,
-            edges,
-            low,
-            sick: low,
-            pauses: crate::schedule::pauses::Pauses::NONE,
-            links: &crate::health::clients::Links::default(),
-            picture: &crate::health::paths::Picture::default(),
-            sides: &crate::health::sides::Sides::default(),
+            links: &crate::fleet::paths::clients::Links::default(),
+            picture: &crate::fleet::paths::Picture::default(),
+            sides: &crate::fleet::paths::sides::Sides::default(),
             unreadable: &BTreeSet::new(),
             headroom,
             readers: &crate::health::readers::Readers::default(),

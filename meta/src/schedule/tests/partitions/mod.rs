@@ -111,7 +111,7 @@ fn a_server_that_returns_behind_a_firewall_gets_no_data_in_the_meantime() {
     cluster.broken.extend((1..=3).map(|from| (from, 4)));
     cluster.dead.clear();
     cluster.run(200);
-    assert!(cluster.detector.paths.is_unprobed(ServerId(4)));
+    assert!(cluster.overview.detector.paths.is_unprobed(ServerId(4)));
     assert!(!cluster.place(1).contains(&4));
 }
 
@@ -230,14 +230,15 @@ fn a_set_waits_for_its_member_if_it_cannot_or_must_not_recover() {
 fn servers_of_an_earlier_release_lose_a_silent_member_as_quickly_as_before() {
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     cluster.older.extend([1, 2, 3]);
-    cluster.detector.lead(1, cluster.now);
+    cluster.overview.detector.lead(1, cluster.now);
     cluster.run(1_000);
     cluster.split(&[1], &[2]);
     assert!(cluster.run_until_serving(1_000).is_some());
 
     // Nothing shows that the link is still broken, except that the member keeps dropping out.
     cluster.run(20_000);
-    let named = cluster.planner.not_rejoining(&cluster.log.state);
+    let servers = Statuses::of_all(&cluster.log.state, &cluster.overview.detector, cluster.now);
+    let named = crate::diagnosis::checks::servers::not_rejoining(&cluster.log.state, &servers);
     assert!(matches!(&named[..], [(server, _)] if server == "s2"), "{named:?}");
 }
 
@@ -248,7 +249,7 @@ fn a_killed_server_is_no_network_fault() {
     assert!(cluster.run_until_serving(1_400).is_some());
     for _ in 0..30 {
         cluster.run(200);
-        assert!(cluster.detector.paths.picture().is_clear());
+        assert!(cluster.overview.detector.paths.picture().is_clear());
     }
 }
 

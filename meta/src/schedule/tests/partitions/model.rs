@@ -11,8 +11,8 @@ use tidewater_proto::{
 use super::super::TIMEOUTS;
 use crate::{
     diagnosis::checks::network,
-    health::detector::{Detector, Heartbeat, Millis},
-    schedule::{Planner, connected, fleet, plan::plan},
+    fleet::{Heartbeat, Millis},
+    schedule::{Overview, Planner, connected, plan::plan, roster},
     state::{
         apply::recovery,
         command::{Active, Attach, ChangeSet, Command, CreateSegment, CreateVolume, Terms},
@@ -31,7 +31,7 @@ const VOLUME: VolumeId = VolumeId(1);
 
 pub(super) struct Cluster {
     pub(super) log: Log,
-    pub(super) detector: Detector,
+    pub(super) overview: Overview,
     pub(super) planner: Planner,
     pub(super) now: Millis,
     /// The paths on which the first host cannot dial the second.
@@ -76,7 +76,7 @@ impl Cluster {
         }
         let mut cluster = Self {
             log,
-            detector: Detector::new(TIMEOUTS.dead_after, 0),
+            overview: Overview::new(TIMEOUTS.dead_after, 0),
             planner: Planner::default(),
             now: 0,
             broken: BTreeSet::new(),
@@ -141,21 +141,21 @@ impl Cluster {
     }
 
     pub(super) fn findings(&self) -> Vec<String> {
-        let found = network::of_chunkservers(&self.log.state, &self.detector, self.now);
+        let found = network::of_chunkservers(&self.log.state, &self.overview.detector, self.now);
         found.into_iter().map(|(subject, message)| format!("{subject}: {message}")).collect()
     }
 
     /// Chooses the servers of a new segment, as the leader does for a first write.
     pub(super) fn place(&mut self, index: u32) -> Vec<u64> {
-        while !connected::prepare(&self.log.state, &mut self.detector, VOLUME, self.now) {
+        while !connected::prepare(&self.log.state, &mut self.overview.detector, VOLUME, self.now) {
             self.step();
         }
         let state = &self.log.state;
         let row = state.volumes.get(&VOLUME).expect("created");
         let place =
-            |full| fleet::place_for(state, &self.detector, self.now, row, index, full, true);
+            |full| roster::place_for(state, &self.overview, self.now, row, index, full, true);
         let servers = place(true).or_else(|_| place(false)).expect("placed");
-        self.detector.placing.insert(segment(index), servers.clone());
+        self.overview.reservations.placing.insert(segment(index), servers.clone());
         servers.into_iter().map(|server| server.0).collect()
     }
 
@@ -177,7 +177,7 @@ impl Cluster {
         }
         let state = &self.log.state;
         for command in
-            plan(&mut self.planner, state, &mut self.detector, self.now, TIMEOUTS, &|_| None)
+            plan(&mut self.planner, state, &mut self.overview, self.now, TIMEOUTS, &|_| None)
         {
             self.apply(command);
         }
@@ -228,7 +228,7 @@ impl Cluster {
         let id = ServerId(server);
         let peers = self.log.state.servers.keys().copied();
         let hears = peers.filter(|peer| *peer != id && self.dials(peer.0, server)).collect();
-        self.detector.heard(
+        self.overview.detector.heard(
             id,
             self.now,
             Heartbeat { run: RunId(server), hears, ..Heartbeat::default() },
@@ -245,7 +245,7 @@ impl Cluster {
         let silent = own.filter(|(_, since)| self.now >= *since + SILENCE / 2);
         let silent = silent.map(|(&(_, peer), _)| peer).collect();
         let report = rpc::PathReport { results, silent, ..Default::default() };
-        for target in self.detector.paths.exchange(id, &report, self.now) {
+        for target in self.overview.detector.paths.exchange(id, &report, self.now) {
             self.start_probe(server, target.0);
         }
         let logs: Vec<_> = records.iter().flat_map(empty_logs).collect();
@@ -277,8 +277,8 @@ impl Cluster {
                 .collect(),
             ..Default::default()
         };
-        self.detector.clients.record(&self.log.state, &request, self.now);
-        for order in self.detector.sides.exchange(&self.log.state, &request, self.now) {
+        self.overview.detector.clients.record(&self.log.state, &request, self.now);
+        for order in self.overview.detector.sides.exchange(&self.log.state, &request, self.now) {
             self.start_probe(client, order.server.expect("an address").server);
         }
     }
@@ -316,7 +316,7 @@ impl Cluster {
     }
 
     pub(super) fn judge(&mut self, record: &SegmentRecord, silent: ReplicaId) -> Option<SetChange> {
-        fleet::note_silence(&mut self.detector, self.now, record, silent);
-        fleet::judge(&self.log.state, &self.detector, self.now, record, silent)
+        roster::note_silence(&mut self.overview, self.now, record, silent);
+        roster::judge(&self.log.state, &self.overview, self.now, record, silent)
     }
 }

@@ -158,7 +158,7 @@ fn a_template_stays_with_most_of_its_clones_and_the_others_are_reported() {
         }
         break_link(&mut cluster);
         assert_continues_on(&mut cluster, most);
-        let cut_off = cluster.detector.clients.broken_by_host(&cluster.log.state);
+        let cut_off = cluster.overview.detector.clients.broken_by_host(&cluster.log.state);
         assert_eq!(cut_off.into_keys().collect::<Vec<_>>(), [format!("host-{other}")]);
     }
 }

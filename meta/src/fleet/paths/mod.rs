@@ -1,4 +1,3 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Measures the paths between chunkservers (docs/internals/reachability.md).
 //!
 //! The leader orders every probe in a heartbeat reply, and receives its result in a later heartbeat. The results form one
@@ -12,8 +11,10 @@
 //! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six partners |
 //! | a path has failed lately | that path again, and the surveys every 2 s |
 
+pub(crate) mod clients;
 mod path;
 pub(crate) mod picture;
+pub(crate) mod sides;
 #[cfg(test)]
 mod tests;
 
@@ -30,7 +31,7 @@ use self::{
     path::{Failure, Path},
     picture::{Fault, Pair, pair},
 };
-use super::detector::Millis;
+use super::Millis;
 use crate::state::ClusterState;
 
 /// Minimum time between reviews. The planner may run after every commit.
@@ -283,7 +284,7 @@ impl Paths {
         &self.picture
     }
 
-    /// Whether the first probes of `server` are outstanding. Unlike the picture, this is true from its first heartbeat.
+    /// Whether the first probes of `server` are outstanding.
     pub(crate) fn is_unprobed(&self, server: ServerId) -> bool {
         self.has_probers && self.nodes.get(&server).is_some_and(|node| node.is_new)
     }
@@ -466,12 +467,6 @@ impl Paths {
             isolated: self.blame(state, &faults),
             faults,
             examined: surveys.map(|(id, survey)| (id, survey.since)).collect(),
-            unprobed: self
-                .nodes
-                .iter()
-                .filter(|(_, node)| node.is_new)
-                .map(|(&id, _)| id)
-                .collect(),
             waiting: self.waits.iter().map(|(&pair, wait)| (pair, wait.since)).collect(),
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{ids::ServerId, rpc::PathFault};
 
 use super::SURVEY_TIMEOUT;
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// Two servers, the lower id first.
 pub(crate) type Pair = (ServerId, ServerId);
@@ -36,8 +36,6 @@ pub(crate) struct Picture {
     /// The servers whose other paths are still being probed after a failure, so the faulty end is not yet known. Each has
     /// the start of its survey.
     pub(super) examined: BTreeMap<ServerId, Millis>,
-    /// The new and returning servers whose first probes are outstanding.
-    pub(super) unprobed: BTreeSet<ServerId>,
     /// Since when a primary on one server of each pair has been waiting for a member on the other.
     pub(super) waiting: BTreeMap<Pair, Millis>,
 }
@@ -50,10 +48,6 @@ impl Picture {
 
     pub(crate) fn is_isolated(&self, server: ServerId) -> bool {
         self.isolated.contains_key(&server)
-    }
-
-    pub(crate) fn is_unprobed(&self, server: ServerId) -> bool {
-        self.unprobed.contains(&server)
     }
 
     /// The faults that keep two servers from working together. A primary and a member each dial the other.

@@ -5,10 +5,7 @@ use tidewater_proto::rpc::PathFault;
 
 use super::*;
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat},
-        latencies::Sample,
-    },
+    fleet::{Detector, Heartbeat, latencies::Sample},
     testing::World,
 };
 

@@ -1,4 +1,3 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The stuck requests and unreachable servers that clients report in their heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,8 +7,10 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::detector::{Heartbeat, Millis};
-use crate::state::ClusterState;
+use crate::{
+    fleet::{Heartbeat, Millis},
+    state::ClusterState,
+};
 
 /// How long a report stays valid. Long enough to outlast one failed heartbeat.
 const REPORT_TTL: Millis = 6_000;
@@ -99,7 +100,7 @@ impl ClientReports {
         }
     }
 
-    pub(super) fn heard(
+    pub(in crate::fleet) fn heard(
         &mut self,
         server: ServerId,
         beat: &Heartbeat,

@@ -1,4 +1,3 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Turns the latencies in heartbeats into the edges that [slowness detection](super::slowness) compares.
 //!
 //! A saturated server holds writes back until its destage round ends. Equal servers do so at different moments, so each in
@@ -12,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tidewater_proto::{ids::ServerId, rpc::Backpressure};
 
-use super::{detector::Millis, slowness::Edge};
+use super::{Millis, slowness::Edge};
 
 /// How long a latency sample stays valid.
 const SAMPLE_TTL: Millis = 1_000;
@@ -104,7 +103,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::health::slowness::{Limits, Slowness};
+    use crate::fleet::slowness::{Limits, Slowness};
 
     const LIMITS: Limits = Limits { factor: 10, floor_us: 5_000, after: 1_500, hold: 30_000 };
     /// The first heartbeat after `LIMITS.after` marks server 3.

@@ -10,12 +10,13 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat, Liveness, Millis},
-        headroom::Heat,
-        paths::PathVerdict,
+    fleet::{
+        Detector, Heartbeat, Liveness, Millis, ServerStatus, Statuses, assess, paths::PathVerdict,
+        restarts,
     },
+    health::headroom::Heat,
     schedule::{
+        Overview,
         connected::Connected,
         erasure::status::awaits_rebuild,
         partition,
@@ -36,18 +37,10 @@ const HEARING_TTL: Millis = 1_000;
 /// The space that a server leaves on a file system for its catalog.
 const CATALOG_BYTES: u64 = 64 << 20;
 
-/// Every registered server, and whether it is alive.
-pub(crate) fn liveness(
-    state: &ClusterState,
-    detector: &Detector,
-    now: Millis,
-) -> BTreeMap<ServerId, Liveness> {
-    state.servers.iter().map(|(&id, _)| (id, detector.judge(id, now))).collect()
-}
-
 /// The server's devices from its latest heartbeat, falling back to the stored row.
-pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [Device] {
-    detector
+pub(crate) fn devices<'a>(row: &'a ServerRow, overview: &'a Overview) -> &'a [Device] {
+    overview
+        .detector
         .beat(row.id)
         .filter(|beat| !beat.devices.is_empty())
         .map_or(&row.devices, |b| &b.devices)
@@ -55,28 +48,32 @@ pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [De
 
 /// Servers eligible for a new replica: not cordoned, dead or isolated, and with a heartbeat in this term. Suspect
 /// servers are included, so that a brief overload does not fail a write for lack of servers.
-pub(crate) fn candidates(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
-    among(state, detector, |id| is_usable(detector, id, now))
+pub(crate) fn candidates(state: &ClusterState, overview: &Overview, now: Millis) -> Vec<Candidate> {
+    select(state, overview, now, |row, status| !row.cordoned && status.is_usable())
 }
 
 /// The [`candidates`] for a repair or a drain, which must not count on space that other programs have taken.
-pub(crate) fn spares(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
-    within_file_systems(candidates(state, detector, now), detector)
+pub(crate) fn spares(state: &ClusterState, overview: &Overview, now: Millis) -> Vec<Candidate> {
+    within_file_systems(candidates(state, overview, now), overview)
 }
 
 /// The servers that have ample room for their replicas to grow, even if they are cordoned.
-pub(super) fn with_ample_room(state: &ClusterState, detector: &Detector) -> BTreeSet<ServerId> {
-    let all = within_file_systems(select(state, detector, |_| true), detector);
+pub(super) fn with_ample_room(
+    state: &ClusterState,
+    overview: &Overview,
+    now: Millis,
+) -> BTreeSet<ServerId> {
+    let all = within_file_systems(select(state, overview, now, |_, _| true), overview);
     all.into_iter().filter(write_room::is_ample).map(|candidate| candidate.server).collect()
 }
 
 /// Deducts the capacity that nearly full file systems cannot provide.
 pub(crate) fn within_file_systems(
     mut spares: Vec<Candidate>,
-    detector: &Detector,
+    overview: &Overview,
 ) -> Vec<Candidate> {
     for spare in &mut spares {
-        let Some(beat) = detector.beat(spare.server) else { continue };
+        let Some(beat) = overview.detector.beat(spare.server) else { continue };
         for device in &beat.devices {
             let missing = unavailable_bytes(device, beat);
             spare.free_bytes = spare.free_bytes.saturating_sub(missing);
@@ -126,25 +123,20 @@ pub(crate) fn drain_obstacle(
         .then(|| format!("device {name:?} cannot drain, because the other devices lack space"))
 }
 
-fn is_usable(detector: &Detector, server: ServerId, now: Millis) -> bool {
-    detector.beat(server).is_some()
-        && !detector.judge(server, now).is_dead()
-        && !detector.paths.picture().is_isolated(server)
-}
-
 /// The placements that have been decided, but that the state does not show yet.
 pub(super) fn placing<'a>(
     state: &'a ClusterState,
-    detector: &'a Detector,
+    overview: &'a Overview,
 ) -> impl Iterator<Item = (&'a SegmentId, &'a Vec<ServerId>)> {
-    detector.placing.iter().filter(|(segment, _)| state.segment(**segment).is_none())
+    overview.reservations.placing.iter().filter(|(segment, _)| state.segment(**segment).is_none())
 }
 
 /// The [`candidates`] for a new segment. They count the placements in flight, and have been reached by a probe.
-fn candidates_to_place(state: &ClusterState, detector: &Detector, now: Millis) -> Vec<Candidate> {
-    let mut usable = candidates(state, detector, now);
-    usable.retain(|candidate| !detector.paths.is_unprobed(candidate.server));
-    for (_, servers) in placing(state, detector) {
+fn candidates_to_place(state: &ClusterState, overview: &Overview, now: Millis) -> Vec<Candidate> {
+    let mut usable = select(state, overview, now, |row, status| {
+        !row.cordoned && status.is_usable() && !status.reach.is_unprobed
+    });
+    for (_, servers) in placing(state, overview) {
         for candidate in usable.iter_mut().filter(|c| servers.contains(&c.server)) {
             candidate.copies.copies += 1;
             candidate.copies.primaries += u32::from(servers[0] == candidate.server);
@@ -154,50 +146,43 @@ fn candidates_to_place(state: &ClusterState, detector: &Detector, now: Millis) -
 }
 
 /// The servers that would be [`candidates`] if all were up.
-pub(crate) fn if_all_were_up(state: &ClusterState, detector: &Detector) -> Vec<Candidate> {
-    among(state, detector, |_| true)
+pub(crate) fn if_all_were_up(state: &ClusterState, overview: &Overview) -> Vec<Candidate> {
+    select(state, overview, overview.detector.heartbeats.last_tick(), |row, _| !row.cordoned)
 }
 
-/// Builds a candidate for each uncordoned server that satisfies `is_up`. Failed devices add no capacity.
-fn among(
-    state: &ClusterState,
-    detector: &Detector,
-    is_up: impl Fn(ServerId) -> bool,
-) -> Vec<Candidate> {
-    select(state, detector, |row| !row.cordoned && is_up(row.id))
-}
-
+/// Builds a candidate for each server that `keep` accepts. Failed devices add no capacity.
 pub(super) fn select(
     state: &ClusterState,
-    detector: &Detector,
-    keep: impl Fn(&ServerRow) -> bool,
+    overview: &Overview,
+    now: Millis,
+    keep: impl Fn(&ServerRow, &ServerStatus) -> bool,
 ) -> Vec<Candidate> {
-    let fit = state.servers.iter().map(|(_, row)| row).filter(|row| keep(row));
+    let all = state.servers.values().map(|row| (row, assess(row, &overview.detector, now)));
     let reserved = state.reserved_bytes();
-    let unstable = detector.unstable();
-    fit.map(|row| {
-        let sum = |of: fn(&Device) -> u64| {
-            let working = devices(row, detector).iter().filter(|device| !device.failed);
-            working.map(of).fold(0, u64::saturating_add)
-        };
-        let load = detector.beat(row.id).map_or(0.0, |beat| beat.load);
-        Candidate {
-            server: row.id,
-            topology: row.topology.clone(),
-            free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes))
-                .saturating_sub(reserved.get(&row.id).copied().unwrap_or_default()),
-            capacity_bytes: sum(|d| d.capacity_bytes),
-            copies: state.index.load(row.id),
-            load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
-            heat: Heat::Cool,
-            primary_heat: Heat::Cool,
-            filling: detector.space_map().filling.contains(&row.id),
-            slow: row.slow,
-            unstable: unstable.contains(&row.id),
-            low: detector.beat(row.id).is_some_and(|beat| beat.low),
-        }
-    })
-    .collect()
+    all.filter(|(row, status)| keep(row, status))
+        .map(|(row, status)| {
+            let sum = |of: fn(&Device) -> u64| {
+                let working = devices(row, overview).iter().filter(|device| !device.failed);
+                working.map(of).fold(0, u64::saturating_add)
+            };
+            let load = overview.detector.beat(row.id).map_or(0.0, |beat| beat.load);
+            Candidate {
+                server: row.id,
+                topology: row.topology.clone(),
+                free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes))
+                    .saturating_sub(reserved.get(&row.id).copied().unwrap_or_default()),
+                capacity_bytes: sum(|d| d.capacity_bytes),
+                copies: state.index.load(row.id),
+                load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
+                heat: Heat::Cool,
+                primary_heat: Heat::Cool,
+                filling: overview.forecasts.space.filling.contains(&row.id),
+                slow: status.speed.is_slow(),
+                unstable: status.probation.is_unstable(),
+                low: status.disks.is_low,
+            }
+        })
+        .collect()
 }
 
 /// Why a segment cannot be placed now.
@@ -215,7 +200,7 @@ pub(crate) enum Unplaced {
 /// small as its floor, and suspect servers are excluded because such a set cannot lose a member.
 pub(crate) fn place(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     segment: SegmentId,
     replicas: u8,
@@ -225,16 +210,17 @@ pub(crate) fn place(
     let least = if full { replicas } else { floor(replicas) };
     let range = (least.into(), replicas.into());
     let needs = Needs::of(state);
-    let mut up = candidates_to_place(state, detector, now);
+    let mut up = candidates_to_place(state, overview, now);
     if !full {
-        up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
+        let servers = Statuses::of_all(state, &overview.detector, now);
+        up.retain(|candidate| servers[candidate.server].liveness == Liveness::Alive);
     }
-    steer(state, detector, segment, &mut up, by_load);
-    let connected = Connected { state, detector, volume: segment.volume };
+    steer(state, overview, segment, &mut up, by_load);
+    let connected = Connected { state, detector: &overview.detector, volume: segment.volume };
     let pick = |needs| {
         connected.pick(&up, range, needs).map_err(|none| {
             let if_all_were_up =
-                placement::pick_enough(&if_all_were_up(state, detector), range, needs);
+                placement::pick_enough(&if_all_were_up(state, overview), range, needs);
             if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
         })
     };
@@ -252,10 +238,11 @@ pub(crate) fn place(
 /// server's fragment while a rebuild is about to restore another.
 pub(crate) fn can_do_without(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     server: ServerId,
 ) -> bool {
+    let servers = Statuses::of_all(state, &overview.detector, now);
     let is_settled = |record: &SegmentRecord| {
         let above_floor = record.members.len() > usize::from(record.floor);
         let mut members = record.members.iter();
@@ -269,25 +256,25 @@ pub(crate) fn can_do_without(
             && record.members.iter().any(|m| m.server == server)
             && record
                 .joining()
-                .any(|l| l.server != server && detector.judge(l.server, now) == Liveness::Alive)
+                .any(|l| l.server != server && servers[l.server].liveness == Liveness::Alive)
     };
     let has_others = |record: &SegmentRecord| {
-        record.members.iter().any(|m| !detector.judge(m.server, now).is_dead())
+        record.members.iter().any(|m| !servers[m.server].liveness.is_dead())
     };
     let mut records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
     records.all(|record| !is_replaced_soon(record) && (is_settled(record) || !has_others(record)))
-        && !awaits_rebuild(state, server, |other| !detector.judge(other, now).is_dead())
+        && !awaits_rebuild(state, server, |other| !servers[other].liveness.is_dead())
 }
 
 /// Requests probes between the primary and a silent replica that the primary wants to remove. Must precede [`judge`].
 pub(crate) fn note_silence(
-    detector: &mut Detector,
+    overview: &mut Overview,
     now: Millis,
     record: &SegmentRecord,
     silent: ReplicaId,
 ) {
     if let Some(other) = record.copies().find(|other| other.replica == silent) {
-        detector.paths.note_wait(record.primary_member().server, other.server, now);
+        overview.detector.paths.note_wait(record.primary_member().server, other.server, now);
     }
 }
 
@@ -297,18 +284,21 @@ pub(crate) fn note_silence(
 /// Otherwise the primary may be the one that has to go, which repair decides. Without probes, [`partition::judge`] does.
 pub(crate) fn judge(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     record: &SegmentRecord,
     silent: ReplicaId,
 ) -> Option<SetChange> {
-    let are_dead = |server| detector.judge(server, now).is_dead();
-    let is_kept = |m: &Member| detector.restarts().keeps(record, m.server, now, are_dead);
+    let detector = &overview.detector;
+    let rows = record.members.iter().filter_map(|member| state.servers.get(&member.server));
+    let servers = Statuses(rows.map(|row| (row.id, assess(row, detector, now))).collect());
+    let are_dead = |server: ServerId| servers[server].liveness.is_dead();
+    let is_kept = |m: &Member| restarts::keeps(&servers, record, m.server, now);
     if record.member(silent).is_some_and(is_kept) {
         return None;
     }
     let primary = record.primary_member().server;
-    let alive = record.member(silent).filter(|m| match detector.judge(m.server, now) {
+    let alive = record.member(silent).filter(|m| match servers[m.server].liveness {
         Liveness::Alive => true,
         // A suspect member behind a broken path counts as alive, so that one late heartbeat does not decide which side
         // keeps the segment.
@@ -320,8 +310,8 @@ pub(crate) fn judge(
         return None;
     }
     let hears = |server| {
-        let alive = state.servers.contains(&server) && !are_dead(server);
-        let (_, silent_for) = detector.last_heard(server, now);
+        let alive = !are_dead(server);
+        let (_, silent_for) = detector.heartbeats.last_heard(server, now);
         detector.beat(server).filter(|_| alive && silent_for < HEARING_TTL).map(|beat| &beat.hears)
     };
     partition::judge(record, silent, hears, are_dead)
@@ -330,7 +320,7 @@ pub(crate) fn judge(
 /// Like [`place`], but a new segment follows its volume's last migration if that destination can take it.
 pub(crate) fn place_for(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     volume: &VolumeRow,
     index: u32,
@@ -340,31 +330,33 @@ pub(crate) fn place_for(
     let segment = SegmentId { volume: volume.id, index };
     let at_home = state.migrations.home(volume.id).and_then(|home| {
         let is_home = |server| state.servers.get(&server).is_some_and(|row| home.includes(row));
-        let mut usable = candidates_to_place(state, detector, now);
+        let mut usable = candidates_to_place(state, overview, now);
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
-        steer(state, detector, segment, &mut usable, by_load);
+        steer(state, overview, segment, &mut usable, by_load);
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
-    let preferred = at_home.or_else(|| place_despite_drain(state, detector, now, volume.replicas));
+    let preferred = at_home.or_else(|| place_despite_drain(state, overview, now, volume.replicas));
     preferred
-        .filter(|servers| Connected { state, detector, volume: volume.id }.accepts(servers))
-        .map_or_else(|| place(state, detector, now, segment, volume.replicas, full, by_load), Ok)
+        .filter(|servers| {
+            Connected { state, detector: &overview.detector, volume: volume.id }.accepts(servers)
+        })
+        .map_or_else(|| place(state, overview, now, segment, volume.replicas, full, by_load), Ok)
 }
 
 /// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy
 /// matters more than a drain that cannot finish anyway.
 fn place_despite_drain(
     state: &ClusterState,
-    detector: &Detector,
+    overview: &Overview,
     now: Millis,
     replicas: u8,
 ) -> Option<Vec<ServerId>> {
-    let draining = select(state, detector, |row| row.draining && is_usable(detector, row.id, now));
+    let draining = select(state, overview, now, |row, status| row.draining && status.is_usable());
     let pick = |among: &[_]| placement::pick(among, replicas.into(), Needs::of(state)).ok();
-    if draining.is_empty() || pick(&among(state, detector, |_| true)).is_some() {
+    if draining.is_empty() || pick(&if_all_were_up(state, overview)).is_some() {
         return None;
     }
-    let mut usable = candidates_to_place(state, detector, now);
+    let mut usable = candidates_to_place(state, overview, now);
     // Placement ranks slow servers last.
     usable.extend(draining.into_iter().map(|server| Candidate { slow: true, ..server }));
     pick(&usable)
@@ -374,7 +366,7 @@ fn place_despite_drain(
 mod tests {
     use super::*;
     use crate::{
-        health::detector::Heartbeat,
+        fleet::Heartbeat,
         state::{
             command::{Command, RegisterServer, UpdateServer},
             rows::Topology,
@@ -385,7 +377,7 @@ mod tests {
     #[test]
     fn a_candidate_has_the_load_and_usage_of_its_last_heartbeat() {
         let world = World::new(2);
-        let mut detector = Detector::new(1_000, 0);
+        let mut overview = Overview::new(1_000, 0);
         let of = |load: f64, used_bytes: u64| {
             let registered = &world.state.servers.get(&ServerId(1)).expect("registered").devices[0];
             let works = Device { capacity_bytes: 1_000, used_bytes, ..registered.clone() };
@@ -397,8 +389,8 @@ mod tests {
             (7.0, 1_000, (100, 1_000, 0)),
             (f64::NAN, 0, (0, 0, 1_000)),
         ] {
-            detector.heard(ServerId(1), 10, of(load, used_bytes));
-            let candidates = candidates(&world.state, &detector, 20);
+            overview.detector.heard(ServerId(1), 10, of(load, used_bytes));
+            let candidates = candidates(&world.state, &overview, 20);
             let c = &candidates[0];
             assert_eq!((c.load_percent, c.used_bytes(), c.free_bytes), expected);
             assert_eq!(candidates.len(), 1, "server 2 has sent no heartbeat");
@@ -408,34 +400,34 @@ mod tests {
     #[test]
     fn placement_needs_heartbeats_and_a_short_set_excludes_suspect_servers() {
         let world = World::new(4);
-        let mut detector = Detector::new(1_000, 0);
-        detector.lead(1, 5_000);
-        let place = |detector: &Detector, now, full| {
-            let placed = place(&world.state, detector, now, segment(0), 3, full, false);
+        let mut overview = Overview::new(1_000, 0);
+        overview.detector.lead(1, 5_000);
+        let place = |overview: &Overview, now, full| {
+            let placed = place(&world.state, overview, now, segment(0), 3, full, false);
             placed.map(|mut servers| {
                 servers.sort_unstable();
                 servers.into_iter().map(|server| server.0).collect::<Vec<_>>()
             })
         };
-        assert!(place(&detector, 5_001, false).is_err(), "no heartbeats in this term");
+        assert!(place(&overview, 5_001, false).is_err(), "no heartbeats in this term");
         for (server, at) in [(1, 5_010), (2, 5_010), (3, 5_500)] {
-            detector.heard(ServerId(server), at, Heartbeat::default());
+            overview.detector.heard(ServerId(server), at, Heartbeat::default());
         }
-        assert_eq!(place(&detector, 5_515, true), Ok(vec![1, 2, 3]));
-        assert!(place(&detector, 5_515, false).is_err(), "two servers are suspect");
-        detector.heard(ServerId(1), 5_515, Heartbeat::default());
-        assert_eq!(place(&detector, 5_515, false), Ok(vec![1, 3]));
+        assert_eq!(place(&overview, 5_515, true), Ok(vec![1, 2, 3]));
+        assert!(place(&overview, 5_515, false).is_err(), "two servers are suspect");
+        overview.detector.heard(ServerId(1), 5_515, Heartbeat::default());
+        assert_eq!(place(&overview, 5_515, false), Ok(vec![1, 3]));
     }
 
     #[test]
     fn the_last_heartbeats_of_killed_members_do_not_depose_their_primary() {
         let world = World::new(3);
-        let mut detector = Detector::new(10_000, 0);
+        let mut overview = Overview::new(10_000, 0);
         for id in 1..=3 {
-            detector.heard(ServerId(id), 20_000, Heartbeat::default());
+            overview.detector.heard(ServerId(id), 20_000, Heartbeat::default());
         }
         let replica = ReplicaId(2);
-        let change = |now| judge(&world.state, &detector, now, &record(&[1, 2, 3]), replica);
+        let change = |now| judge(&world.state, &overview, now, &record(&[1, 2, 3]), replica);
         assert_eq!(change(20_200), Some(SetChange::Replace { to: ReplicaId(3) }));
         assert_eq!(change(21_500), Some(SetChange::Remove { replica }));
     }
@@ -450,17 +442,17 @@ mod tests {
         };
         let mut beat = Heartbeat { devices, ..Heartbeat::default() };
         beat.health.low_file_systems.push(low);
-        let mut detector = Detector::new(1_000, 0);
-        detector.heard(ServerId(1), 10, beat);
-        assert_eq!(spares(&world.state, &detector, 20)[0].free_bytes, 7);
+        let mut overview = Overview::new(1_000, 0);
+        overview.detector.heard(ServerId(1), 10, beat);
+        assert_eq!(spares(&world.state, &overview, 20)[0].free_bytes, 7);
     }
 
     #[test]
     fn a_server_may_stop_once_no_set_needs_it() {
         let mut world = World::new(3);
-        let mut detector = Detector::new(1_000, 0);
+        let mut overview = Overview::new(1_000, 0);
         for id in 1..=3 {
-            detector.heard(ServerId(id), 10, Heartbeat::default());
+            overview.detector.heard(ServerId(id), 10, Heartbeat::default());
         }
         let is_served_by = |replicas: &[u64], floor| SegmentRecord { floor, ..record(replicas) };
         for (case, record, may_leave) in [
@@ -471,7 +463,7 @@ mod tests {
             ("others have to activate", SegmentRecord { active: None, ..record(&[1, 3]) }, false),
         ] {
             world.state.put_segment(record);
-            let leaves = can_do_without(&world.state, &detector, 20, ServerId(3));
+            let leaves = can_do_without(&world.state, &overview, 20, ServerId(3));
             assert_eq!(leaves, may_leave, "{case}");
         }
     }
@@ -484,11 +476,11 @@ mod tests {
             ..register(id, id)
         };
         world.run(Command::RegisterServer(on("host-1", 3))).expect("registered");
-        let mut detector = Detector::new(1_000, 0);
+        let mut overview = Overview::new(1_000, 0);
         for id in [1, 3] {
-            detector.heard(ServerId(id), 10, Heartbeat::default());
+            overview.detector.heard(ServerId(id), 10, Heartbeat::default());
         }
-        let placed = place(&world.state, &detector, 20, segment(0), 3, false, false);
+        let placed = place(&world.state, &overview, 20, segment(0), 3, false, false);
         assert!(matches!(placed, Err(Unplaced::ServersDown(_))), "{placed:?}");
     }
 
@@ -500,9 +492,9 @@ mod tests {
         world.run(Command::RegisterServer(third)).expect("registered");
         let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(2)) };
         world.run(Command::UpdateServer(drain)).expect("accepted");
-        let mut detector = Detector::new(1_000, 0);
-        (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, segment(0), 3, false, false);
+        let mut overview = Overview::new(1_000, 0);
+        (1..=3).for_each(|id| overview.detector.heard(ServerId(id), 10, Heartbeat::default()));
+        let placed = place(&world.state, &overview, 20, segment(0), 3, false, false);
         assert_eq!(placed.map(|servers| servers.len()), Ok(2));
     }
 
@@ -515,18 +507,18 @@ mod tests {
             world.run(Command::RegisterServer(second)).expect("registered");
         }
         world.run(Command::RegisterServer(register(4, 4))).expect("registered");
-        let mut detector = Detector::new(1_000, 0);
-        (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, segment(0), 3, true, false);
+        let mut overview = Overview::new(1_000, 0);
+        (1..=3).for_each(|id| overview.detector.heard(ServerId(id), 10, Heartbeat::default()));
+        let placed = place(&world.state, &overview, 20, segment(0), 3, true, false);
         assert_eq!(placed.map(|servers| servers.len()), Ok(3));
     }
 
     #[test]
     fn placement_reports_no_space_only_if_down_servers_would_not_help() {
-        let detector = Detector::new(1_000, 0);
+        let overview = Overview::new(1_000, 0);
         let now = 10_000;
         let why = |servers: u64| {
-            place(&World::new(servers).state, &detector, now, segment(0), 3, false, false)
+            place(&World::new(servers).state, &overview, now, segment(0), 3, false, false)
                 .expect_err("all are down")
         };
         let none = NoPlacement { wanted: 3, found: 0, need_bytes: 1 << 20 };

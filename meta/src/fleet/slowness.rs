@@ -1,4 +1,3 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Detects gray failures: servers that are alive but far slower than their peers. Heartbeats carry data-path
 //! latencies, each an edge from an observer to a subject. A self-edge is the server's journal latency.
 //!
@@ -24,7 +23,13 @@ use tidewater_proto::{
     numeric::{Backoff, Rank, percentile},
 };
 
-use crate::health::detector::Millis;
+use crate::{
+    fleet::{Millis, Statuses},
+    state::{
+        ClusterState,
+        rows::{ServerRow, Tier},
+    },
+};
 
 /// A marked server counts as fast below this multiple of the lower-quartile latency.
 const WELL_FACTOR: u64 = 3;
@@ -106,7 +111,60 @@ impl Recovery {
     }
 }
 
-/// Leader-local state of slowness detection. Losing it affects only the timing of marks.
+/// The servers that a tier needs before one of them can be slow relative to a majority.
+const COMPARED_MIN: usize = 3;
+
+/// Only servers of one tier are compared, so that an HDD server does not look like a faulty NVMe server.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tiers(BTreeMap<Option<Tier>, Slowness>);
+
+impl Tiers {
+    /// Returns the marks to change as `(server, is_slow)`.
+    pub(super) fn judge(
+        &mut self,
+        state: &ClusterState,
+        servers: &Statuses,
+        edges: &[Edge],
+        limits: &Limits,
+        now: Millis,
+    ) -> Vec<(ServerId, bool)> {
+        let mut tiers = BTreeMap::<_, BTreeSet<ServerId>>::new();
+        for row in state.servers.values() {
+            tiers.entry(row.tier()).or_default().insert(row.id);
+        }
+        let mut changes = Vec::new();
+        // If every server is sick, their work has nowhere to go.
+        let marks_sick = limits.after > 0 && servers.live().any(|id| !servers[id].disks.is_sick);
+        for (tier, peers) in tiers {
+            let alive: BTreeSet<_> = servers.live().filter(|id| peers.contains(id)).collect();
+            let mut marked: BTreeSet<_> =
+                peers.iter().copied().filter(|&id| servers[id].speed.is_slow()).collect();
+            let mut edges = edges.to_vec();
+            edges.retain(|edge| peers.contains(&edge.observer) && peers.contains(&edge.subject));
+            if peers.len() < COMPARED_MIN {
+                // Only a sick disk can have caused a mark here, so only a sick disk prolongs the mark.
+                edges = alive.iter().map(|&id| Edge::new(id, id, 0)).collect();
+            }
+            let slowness = self.0.entry(tier).or_default();
+            for &id in peers.iter().filter(|&&id| servers[id].disks.is_sick) {
+                let is_new_mark = marks_sick && marked.insert(id);
+                changes.extend(is_new_mark.then_some((id, true)));
+                if marked.contains(&id) {
+                    slowness.note_sick(id, is_new_mark, now);
+                    edges.push(Edge::new(id, id, u64::MAX));
+                }
+            }
+            changes.extend(slowness.judge(now, limits, &edges, &alive, &marked));
+        }
+        changes
+    }
+
+    pub(super) fn slow_for(&self, row: &ServerRow) -> Millis {
+        self.0.get(&row.tier()).map_or(0, |slowness| slowness.slow_for(row.id))
+    }
+}
+
+/// Slowness detection within one tier. Losing it affects only the timing of marks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Slowness {
     /// When each currently blamed server was first blamed. Several servers may alternate as the slowest.

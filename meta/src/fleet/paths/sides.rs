@@ -1,4 +1,3 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds out on which side of a partition a volume's clients are. The leader asks them to probe servers, in the replies to
 //! their heartbeats.
 
@@ -9,10 +8,13 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{clients::Link, detector::Millis};
-use crate::state::{
-    ClusterState,
-    rows::{AttachMode, AttachState, AttachmentRow},
+use super::clients::Link;
+use crate::{
+    fleet::Millis,
+    state::{
+        ClusterState,
+        rows::{AttachMode, AttachState, AttachmentRow},
+    },
 };
 
 /// How long a decision waits for an answer: a period of the heartbeats, a probe that times out, and a margin.

@@ -3,7 +3,7 @@
 use tidewater_proto::rpc::PathFault;
 
 use super::picture::Fault;
-use crate::health::detector::Millis;
+use crate::fleet::Millis;
 
 /// A path that has begun to fail this many times, without a clean run in between, is lossy.
 const LOSSY_EPISODES: u8 = 3;
