@@ -99,6 +99,29 @@ pub(super) struct Attached {
     /// The lock generation. For the destination of a handover, it is the one that applies after the move.
     pub(super) tenure: u64,
     pub(super) access: Access,
+    pub(super) announcement: Announcement,
+}
+
+/// What the destination of a handover knows about the client that it awaits.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Announcement {
+    /// The time that the announcement had left at the attach.
+    pub(crate) remaining: Duration,
+    /// The program that holds the volume on the source.
+    pub(crate) source_program: String,
+}
+
+impl Announcement {
+    fn of(own: &rpc::Attachment, volume: &rpc::Volume) -> Self {
+        let is_source = |held: &&rpc::Attachment| held.handover() == rpc::HandoverStage::Outgoing;
+        let source = volume.attachments.iter().find(is_source);
+        Self {
+            remaining: Duration::from_millis(
+                own.handover_expires_ms.saturating_sub(own.created_ms),
+            ),
+            source_program: source.map(|source| source.program.clone()).unwrap_or_default(),
+        }
+    }
 }
 
 /// One attachment. The lock decides whether a request may run, and the router delivers it.
@@ -207,6 +230,7 @@ impl<D: Dial> Session<D> {
             spawn_local(renew_leases(Rc::clone(&router))).abort_handle(),
         ];
         let attached = Attached {
+            announcement: Announcement::of(&attachment, &record),
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
             snapshot: reply.snapshot,
             parent: reply.parent,

@@ -11,7 +11,11 @@ use tidewater_proto::{
 };
 use tokio::sync::watch;
 
-use super::{attach::Session, reports::Reports, volume::LocalVolume};
+use super::{
+    attach::{Announcement, Session},
+    reports::Reports,
+    volume::LocalVolume,
+};
 use crate::{device::DeviceInfo, keys::Access, offload::Offload};
 
 pub(crate) struct SessionView {
@@ -33,6 +37,7 @@ pub(crate) struct SessionView {
     pub(crate) fenced: Arc<AtomicBool>,
     /// The session's part in a lock handover.
     pub(crate) stage: watch::Receiver<HandoverStage>,
+    pub(crate) announcement: Announcement,
     /// Set once flushes fail for good.
     pub(crate) loss: Arc<AtomicBool>,
     /// Set when a `Lost` error did not reach its caller.
@@ -59,6 +64,7 @@ impl SessionView {
             },
             fenced: Arc::clone(&lock.fenced),
             stage: lock.stage.subscribe(),
+            announcement: attached.announcement.clone(),
             loss: session.loss.clone().unwrap_or_default(),
             unreported_loss: Arc::clone(&volume.unflushed.borrow().unreported_loss),
             offload: Arc::clone(&router.offload),

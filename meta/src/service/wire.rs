@@ -91,6 +91,7 @@ pub(super) fn attachment(state: &ClusterState, a: &AttachmentRow) -> rpc::Attach
         ready: a.state == AttachState::Ready,
         handover: stage.into(),
         handover_to: handover.map(|handover| handover.host.clone()).unwrap_or_default(),
+        handover_expires_ms: handover.map_or(0, |handover| handover.expires_ms),
         snapshot: a.snapshot,
         standalone: false,
         heartbeat_age_ms: None,

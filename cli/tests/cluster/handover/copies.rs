@@ -136,6 +136,33 @@ fn an_image_tool_does_not_use_up_an_announcement() {
 }
 
 #[test]
+fn a_probe_that_the_gateway_cannot_identify_does_not_use_up_an_announcement() {
+    let Some(site) = Site::start(1) else { return };
+    let _gateways = [A, B].map(|host| site.gateway(host, "--export-all"));
+    let _source = site.boot(A).expect("the volume is free");
+    site.shell.run("tidewater attach announce v --to b");
+    site.shell.run(&format!("qemu-io -f raw -c 'read 0 4k' nbd://{}/v", site.addresses[B]));
+    // The gateway would have cancelled the handover by now.
+    site.shell.run("sleep 1");
+    let guest = wait_until("the guest", LIMIT, || site.boot(B).ok_or_else(|| "refused".to_owned()));
+    guest.unwrap().run("write -P 1 0 4k");
+    site.await_holders(&[(B, Stage::None)]);
+}
+
+#[test]
+fn only_a_guest_may_follow_a_guest() {
+    let Some(site) = Site::start(1) else { return };
+    let _gateways =
+        [site.gateway(A, "--export-all --program vm/web"), site.gateway(B, "--export-all")];
+    let mut source = site.boot(A).expect("the volume is free");
+    site.shell.run("tidewater attach announce v --to b");
+    site.assert_refused(B);
+    site.shell.await_code("grep -q 'not a migrating guest' log", 0);
+    source.run("write -P 1 0 4k");
+    site.await_holders(&super::MOVING);
+}
+
+#[test]
 fn a_copy_cannot_erase_a_raw_device() {
     if !is_possible(&["blkdiscard"]) {
         return;

@@ -21,7 +21,7 @@ use super::access::Access;
 use crate::{Cluster, gateway::exports::ExportHandle, open::hostname, profile::Profiler};
 
 /// Keeps a client from naming itself after a program that is not a virtual machine.
-const PREFIX: &str = "vm/";
+pub(super) const PREFIX: &str = "vm/";
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a disk keeps its name without a connection, so that a reconnection changes nothing.
 const LINGER: Duration = Duration::from_secs(3);

@@ -5,12 +5,13 @@
 //! the main loop, so clients are admitted one at a time.
 
 mod access;
+mod arrival;
 mod attribution;
 mod qemu;
 mod stale;
 
 use std::{
-    cell::OnceCell,
+    cell::{Cell, OnceCell},
     os::fd::OwnedFd,
     rc::{Rc, Weak},
     sync::Arc,
@@ -29,8 +30,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::attribution::{Attribution, VirtualMachine};
 pub(crate) use self::{access::Access, qemu::CommandLine};
+use self::{
+    arrival::Trial,
+    attribution::{Attribution, VirtualMachine},
+};
 use super::{
     config::Settings,
     exports::{Catalog, ExportHandle},
@@ -75,6 +79,8 @@ pub(crate) struct Client<'a> {
     recorded: Option<Recorded>,
     /// Whether a lasting mark refuses this handshake, which may look its export up several times.
     is_refused: OnceCell<bool>,
+    /// Whether the export is the destination of a handover, and the client is not known to be a guest.
+    may_be_probe: Cell<bool>,
     /// Why the requests fail, once the client is [`Admitted::Stale`].
     pub(crate) stale_reason: String,
     /// Set by a protocol if a network, and not only the client, can have closed the connection.
@@ -88,6 +94,7 @@ struct Recorded {
     kind: ConnectionKind,
     /// The volume's statistics and its writes so far, if the connection may have taken another client's place.
     writes: Option<(Arc<VolumeStats>, u64)>,
+    trial: Option<Trial>,
 }
 
 fn count_writes(stats: &VolumeStats) -> u64 {
@@ -166,6 +173,7 @@ impl Admission {
             has_default,
             recorded: None,
             is_refused: OnceCell::new(),
+            may_be_probe: Cell::new(false),
             stale_reason: String::new(),
             was_reset: false,
         })
@@ -281,14 +289,7 @@ impl Client<'_> {
         let deadline = Instant::now() + EXIT_TIME;
         // The export must not close meanwhile.
         let _waiting = OpenSession::new(&export.counters);
-        // libvirt's hook also announces migrations that never start QEMU, such as offline ones. A refused client
-        // does not use up the announcement.
-        if export.handover() == HandoverStage::Incoming
-            && self.command_line().await.cannot_receive_migration()
-        {
-            return Err("another host holds the volume, and this client is not a migrating guest"
-                .to_owned());
-        }
+        self.check_arrival(export).await?;
         while let Err(why) = self.check(export) {
             if Instant::now() >= deadline {
                 return Err(why);
@@ -383,7 +384,14 @@ impl Client<'_> {
             }
             Target::Export(_) | Target::Stale(..) => None,
         };
-        self.recorded = Some(Recorded { export: name.to_owned(), id: connection, kind, writes });
+        let trial = match &target {
+            Target::Export(export) if kind == ConnectionKind::New && self.may_be_probe.get() => {
+                Some(Trial::begin(export))
+            }
+            Target::Export(_) | Target::Stale(..) => None,
+        };
+        self.recorded =
+            Some(Recorded { export: name.to_owned(), id: connection, kind, writes, trial });
         if kind == ConnectionKind::Stale {
             self.stale_reason = self.explain_staleness(name);
             return Ok(Admitted::Stale);
@@ -395,7 +403,7 @@ impl Client<'_> {
 
     /// Ends the connection. Unless the client `has_closed` it, the client is expected to reconnect.
     pub(crate) fn disconnect(self, has_closed: bool, has_requested: bool) {
-        let Some(Recorded { export, id, kind, writes }) = self.recorded else { return };
+        let Some(Recorded { export, id, kind, writes, trial }) = self.recorded else { return };
         // A reconnection without a request may be a query from the same user or address, with the real client still to come.
         let has_left = has_closed && (has_requested || kind == ConnectionKind::New);
         let departure = if !has_left {
@@ -407,7 +415,11 @@ impl Client<'_> {
         } else {
             Departure::Left
         };
-        self.admission.store.update(&export, |record| record.disconnect(id, departure));
+        let was_probe = trial.is_some_and(|trial| trial.was_probe());
+        self.admission.store.update(&export, |record| {
+            record.disconnect(id, departure);
+            record.awaits_first_client |= was_probe && !record.has_clients();
+        });
     }
 
     /// Resolves when the admitted client must be disconnected. The future may move to the export's loop.

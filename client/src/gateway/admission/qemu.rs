@@ -44,10 +44,19 @@ impl CommandLine {
         name.filter(|name| !name.is_empty())
     }
 
-    /// Whether this is an image tool, or a virtual machine that starts afresh.
-    pub(super) fn cannot_receive_migration(&self) -> bool {
-        let is_incoming = self.0.iter().any(|flag| matches!(&**flag, "-incoming" | "--incoming"));
-        IMAGE_TOOLS.contains(&self.executable()) || self.is_virtual_machine() && !is_incoming
+    /// Whether this process is known not to be the destination of a migration: it is an image tool, a virtual machine that
+    /// starts afresh, or any other program while the source is a virtual machine.
+    pub(super) fn cannot_receive_migration(&self, is_from_virtual_machine: bool) -> bool {
+        if self.is_virtual_machine() {
+            return !self.0.iter().any(|flag| matches!(&**flag, "-incoming" | "--incoming"));
+        }
+        let executable = self.executable();
+        IMAGE_TOOLS.contains(&executable) || is_from_virtual_machine && !executable.is_empty()
+    }
+
+    /// Whether this process is known to use `export` as a guest's disk.
+    pub(super) fn is_guest_of(&self, export: &str) -> bool {
+        self.is_virtual_machine() || self.reconnects_to(export)
     }
 
     /// Whether this is a virtual machine whose memory will always fit into the memory table of vhost-user.
@@ -142,10 +151,20 @@ mod tests {
     #[test]
     fn image_tools_and_booting_guests_receive_no_migration() {
         for text in ["kvm -name web", "/bin/qemu-system-x86_64", "qemu-img info", "/bin/nbdinfo"] {
-            assert!(line(text).cannot_receive_migration(), "{text}");
+            assert!(line(text).cannot_receive_migration(false), "{text}");
         }
         for text in ["kvm -name web -incoming defer", "qemu-storage-daemon", "fio --name a", ""] {
-            assert!(!line(text).cannot_receive_migration(), "{text}");
+            assert!(!line(text).cannot_receive_migration(false), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_guest_migrates_only_to_a_guest_or_to_an_unknown_process() {
+        for text in ["qemu-io", "python3 -m nbd", "fio --name a", "kvm -name web"] {
+            assert!(line(text).cannot_receive_migration(true), "{text}");
+        }
+        for text in ["kvm -name web -incoming defer", ""] {
+            assert!(!line(text).cannot_receive_migration(true), "{text}");
         }
     }
 

@@ -13,7 +13,7 @@ use crate::gateway::{
 
 /// Time for the clients of a fenced export to receive `ESHUTDOWN` before their connections are closed.
 const FENCED_GRACE: Duration = Duration::from_secs(2);
-/// Time for which the destination of a handover stays attached before its client arrives.
+/// The least time for which the destination of a handover stays attached before its client arrives.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct Attached {
@@ -96,7 +96,7 @@ impl Attached {
         // A destination attaches during its client's handshake, before that client is recorded.
         let expects_client = stage == HandoverStage::Incoming
             && store.read(name, |record| record.awaits_first_client)
-            && self.since.elapsed() < FIRST_CLIENT_TIMEOUT;
+            && self.since.elapsed() < export.announced_for().max(FIRST_CLIENT_TIMEOUT);
         let is_abandoned = export.is_in_handover()
             && !expects_client
             && !store.read(name, ExportRecord::has_clients);

@@ -3,6 +3,7 @@
 use std::{
     rc::Rc,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use tidewater_proto::{
@@ -101,6 +102,16 @@ impl ExportHandle {
     /// The last stage that the session has received. It may lag behind the leader's, and outlasts the attachment.
     pub(crate) fn handover(&self) -> HandoverStage {
         *self.handover.borrow()
+    }
+
+    /// For the destination of a handover, the time that the announcement had left at the attach.
+    pub(super) fn announced_for(&self) -> Duration {
+        self.session.announcement.remaining
+    }
+
+    /// For the destination of a handover, the program that holds the volume on the source.
+    pub(crate) fn source_program(&self) -> &str {
+        &self.session.announcement.source_program
     }
 
     /// Whether both hosts of a handover are attached, or were when this attachment ended.
