@@ -35,7 +35,7 @@ pub enum Kind {
     SourceActive,
     /// The cluster has no space for the write.
     NoSpace,
-    /// Stored or received bytes do not match their checksum (INV-SUM).
+    /// Stored bytes do not match their checksum (INV-SUM), or a write's buffer changed while the write was in flight.
     Corrupt,
     /// An acknowledged write was lost before it was flushed (durability `flush` only).
     Lost,

@@ -30,8 +30,6 @@ use crate::error::{Kind, Outcome};
 pub(crate) const PAUSE_MIN_MS: u64 = 5;
 /// Longest pause of a backoff.
 pub(crate) const PAUSE_MAX_MS: u64 = 200;
-/// Number of payloads corrupted in transit after which the request fails.
-const DAMAGED_MAX: u32 = 3;
 /// Maximum redirects followed without backoff. More suggest that the servers disagree.
 const HOPS_MAX: u32 = 4;
 /// Number of timeouts before resending to the same primary. Doubles after each resend.
@@ -189,7 +187,6 @@ pub struct Retry {
     /// Unanswered attempts since the route last changed.
     unheard: u32,
     hops: u32,
-    damaged: u32,
     /// Position in the rotation through the route's servers, used while map lookups fail.
     turn: usize,
     asked: Asked,
@@ -215,7 +212,6 @@ impl Retry {
             pauses: 0,
             unheard: 0,
             hops: 0,
-            damaged: 0,
             turn: 0,
             asked: Asked::Primary,
             out: None,
@@ -258,7 +254,7 @@ impl Retry {
         }
         match event {
             Event::Answered => self.finish(End::Answered),
-            Event::Damaged => self.on_damage(jitter),
+            Event::Damaged => self.on_damage(),
             Event::Refused(refusal) => self.on_refusal(refusal, jitter),
             Event::ConnectionLost { sent } => {
                 self.maybe_applied |= sent;
@@ -313,7 +309,7 @@ impl Retry {
             }
             Refusal::Fenced(token) => self.check_token(token),
             Refusal::Old => self.fail(Kind::Forgotten),
-            Refusal::BadSum => self.on_damage(jitter),
+            Refusal::BadSum => self.on_damage(),
             Refusal::Invalid => self.fail(Kind::Refused),
             Refusal::NoSpace if self.waits_for_space => self.pause(Next::Send, jitter),
             Refusal::NoSpace => self.fail(Kind::NoSpace),
@@ -330,12 +326,10 @@ impl Retry {
         }
     }
 
-    fn on_damage(&mut self, jitter: u64) -> Action {
-        self.damaged += 1;
-        if self.damaged >= DAMAGED_MAX {
-            return self.fail(Kind::Corrupt);
-        }
-        self.pause(Next::Send, jitter)
+    /// Corruption in transit is a fault of the path, like a lost connection. The leader may move the primary because of it.
+    fn on_damage(&mut self) -> Action {
+        self.must_pause = true;
+        self.locate()
     }
 
     /// Follows a redirect (protocol rule 10). Its route may be newer than any reachable meta node's.

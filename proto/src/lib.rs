@@ -56,7 +56,7 @@ pub mod tiering;
 pub mod units;
 pub mod wire;
 
-pub use net::{link, meta_client, socket, tls, transport, unix, users};
+pub use net::{link, meta_client, probe, socket, tls, transport, unix, users};
 pub use wire::{convert, frame, header, peer};
 
 /// gRPC messages, clients and servers of the control plane.

@@ -161,7 +161,7 @@ impl ControlLoop {
                 known_revision: self.revision.get(),
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
-            beat.paths.get_or_insert_default().results = prober.take_results();
+            prober.complete(beat.paths.get_or_insert_default());
             match self.control().heartbeat(beat).await {
                 Ok(reply) if leaving && reply.may_leave => return Ok(()),
                 Ok(reply) => {

@@ -5,8 +5,6 @@ use std::{
     collections::BTreeSet,
     io,
     net::SocketAddr,
-    pin::pin,
-    time::Duration,
 };
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
@@ -14,18 +12,18 @@ use tidewater_proto::{
     frame::Frame,
     header::VERSION,
     ids::ServerId,
-    link,
+    link::{self, LinkError},
+    probe::{self, PADDING_BYTES, THOROUGH_FOR},
     record::ServerAddress,
     rpc::{self, PathFault},
     socket::Socket,
     tls, transport,
 };
-use tokio::{sync::Notify, time::timeout};
+use tokio::{sync::Notify, time::Instant};
 
-/// A probe may take this many steps. Counting them keeps a stall of this process from failing the probe. Together they
-/// stay below TCP's first retransmission of a SYN, so that a lossy path fails some of its probes.
+/// The limit of a probe's first exchange, in steps of 100 ms. It stays below TCP's first retransmission of a SYN, so that a
+/// lossy path fails some of its probes.
 const STEPS: u32 = 9;
-const STEP: Duration = Duration::from_millis(100);
 /// Servers probed at a time (INV-BOUND). The leader repeats an order that gets no result.
 const TARGETS_MAX: usize = 32;
 
@@ -37,6 +35,8 @@ pub(super) struct Prober {
     /// The servers whose probes are ordered or running.
     targets: RefCell<BTreeSet<ServerId>>,
     results: RefCell<Vec<rpc::ProbeResult>>,
+    /// When a shard or a probe last saw corruption. The fault may be this host's, so all probes become thorough.
+    corrupted_at: Cell<Option<Instant>>,
 }
 
 impl Prober {
@@ -47,6 +47,7 @@ impl Prober {
             wake: Notify::new(),
             targets: RefCell::default(),
             results: RefCell::default(),
+            corrupted_at: Cell::default(),
         }
     }
 
@@ -63,8 +64,12 @@ impl Prober {
         }
     }
 
-    pub(super) fn take_results(&self) -> Vec<rpc::ProbeResult> {
-        self.results.take()
+    /// Adds the finished probes to the shards' `report`, and takes note of the corruption that the shards have seen.
+    pub(super) fn complete(&self, report: &mut rpc::PathReport) {
+        if report.damaged {
+            self.corrupted_at.set(Some(Instant::now()));
+        }
+        report.results = self.results.take();
     }
 
     /// Runs the probes until dropped.
@@ -96,29 +101,34 @@ impl Prober {
 
     async fn probe_shard(&self, server: ServerId, shard: usize, address: SocketAddr) -> PathFault {
         let is_connected = Cell::new(false);
-        let mut exchange = pin!(async {
+        let exchange = async |padding_bytes: usize| -> Result<rpc::Welcome, LinkError> {
             let socket = Socket::connect(address).await?;
             is_connected.set(true);
-            self.exchange(socket).await
-        });
-        let mut outcome = Err(io::ErrorKind::TimedOut.into());
-        for _ in 0..STEPS {
-            if let Ok(finished) = timeout(STEP, &mut exchange).await {
-                outcome = finished;
-                break;
-            }
+            self.exchange(socket, padding_bytes).await
+        };
+        let outcome = probe::within(STEPS, exchange(PADDING_BYTES)).await;
+        let is_thorough = self.corrupted_at.get().is_some_and(|at| at.elapsed() < THOROUGH_FOR);
+        if Box::pin(probe::finds_corruption(outcome.as_ref().err(), is_thorough, exchange)).await {
+            self.corrupted_at.set(Some(Instant::now()));
+            return PathFault::Corrupt;
         }
         match outcome {
             Ok(welcome) if welcome.is_from(server, shard) => PathFault::None,
             Ok(_) => PathFault::OtherServer,
             Err(_) if is_connected.get() => PathFault::NoReply,
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => PathFault::Refused,
+            Err(LinkError::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                PathFault::Refused
+            }
             Err(_) => PathFault::NoConnection,
         }
     }
 
     /// Sends a padded `Hello` without an identity. The shard refuses it, and returns the padding.
-    async fn exchange(&self, socket: Socket) -> io::Result<rpc::Welcome> {
+    async fn exchange(
+        &self,
+        socket: Socket,
+        padding_bytes: usize,
+    ) -> Result<rpc::Welcome, LinkError> {
         let credentials = tls::current().map_err(io::Error::other)?;
         let (input, output) = transport::start(socket, credentials.as_ref()).await?;
         let (mut reader, sender, writer) = link::over(input, output);
@@ -127,14 +137,14 @@ impl Prober {
             cluster: self.cluster.clone(),
             ..rpc::Hello::default()
         };
-        sender.send(&Frame::Hello(hello.padded()));
+        sender.send(&Frame::Hello(hello.padded(padding_bytes)));
         let reply = tokio::select! {
             reply = reader.next() => reply,
             Err(error) = writer.run() => Err(error),
         };
-        match reply.map_err(io::Error::other)? {
+        match reply? {
             Some(Frame::Welcome(welcome)) => Ok(welcome),
-            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Err(LinkError::Io(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 }
@@ -168,7 +178,7 @@ mod tests {
         let target =
             ServerAddress { server: ServerId(2), control: shards[0], shards: shards.to_vec() };
         prober.probe(target).await;
-        let results = prober.take_results();
+        let results = prober.results.take();
         (results[0].fault(), results[0].port)
     }
 

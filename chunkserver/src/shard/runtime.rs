@@ -349,7 +349,14 @@ async fn peers(
             shard.borrow_mut().peer_progress(peer, received, is_first);
         }
     };
-    while let Some(frame) = reader.next_with_progress(progress).await? {
+    let note_corruption = |error: &LinkError| {
+        if error.is_corruption() {
+            shard.borrow_mut().peer_damaged(peer);
+        }
+    };
+    while let Some(frame) =
+        reader.next_with_progress(progress).await.inspect_err(note_corruption)?
+    {
         if !shard.borrow_mut().peer_frame(peer, connection, frame) {
             return Ok(());
         }

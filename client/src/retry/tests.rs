@@ -36,9 +36,9 @@ fn each_refusal_of_a_first_attempt_maps_to_the_expected_action() {
         (Refusal::WrongEpoch(route(4, A)), refresh.clone()),
         (Refusal::WrongEpoch(route(3, B)), refresh.clone()),
         (Refusal::NotPrimary, refresh.clone()),
-        (Refusal::Failed, refresh),
+        (Refusal::Failed, refresh.clone()),
         (Refusal::Busy, Action::Pause { ms: 2 }),
-        (Refusal::BadSum, Action::Pause { ms: 2 }),
+        (Refusal::BadSum, refresh),
         (Refusal::Fenced(TOKEN), Action::CheckToken(TOKEN)),
         (Refusal::Old, failed(Kind::Forgotten, NotApplied)),
         (Refusal::Invalid, failed(Kind::Refused, NotApplied)),
@@ -174,13 +174,20 @@ fn a_timeout_with_a_write_in_flight_has_an_unknown_outcome() {
 }
 
 #[test]
-fn corruption_in_transit_is_retried_a_limited_number_of_times() {
-    let mut retry = sent(Class::Read);
-    for _ in 1..DAMAGED_MAX {
-        assert!(matches!(retry.step(Event::Damaged, 0), Action::Pause { .. }));
-        assert!(matches!(retry.step(Event::Paused, 0), Action::Send { .. }));
+fn corruption_in_transit_is_retried_until_another_primary_answers() {
+    for (class, damage) in
+        [(Class::Read, Event::Damaged), (Class::Write, Event::Refused(Refusal::BadSum))]
+    {
+        let mut retry = sent(class);
+        for _ in 0..100 {
+            assert!(matches!(retry.step(damage.clone(), 0), Action::RefreshMap { .. }));
+            assert!(matches!(retry.step(Event::Routed(known(4)), 0), Action::Pause { .. }));
+            assert_eq!(retry.step(Event::Paused, 0), Action::Send { server: A, epoch: Epoch(4) });
+        }
+        retry.step(damage, 0);
+        let moved = retry.step(Event::Routed(Rc::new(route(5, B))), 0);
+        assert_eq!(moved, Action::Send { server: B, epoch: Epoch(5) });
     }
-    assert_eq!(retry.step(Event::Damaged, 0), failed(Kind::Corrupt, Outcome::NotApplied));
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::{
     cell::{Cell, Ref, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    io,
     net::SocketAddr,
-    pin::pin,
     rc::Rc,
     time::Duration,
 };
@@ -15,6 +15,7 @@ use tidewater_proto::{
     ids::ServerId,
     link::LinkError,
     peer::HELD_NOTICE,
+    probe::{self, PADDING_BYTES},
     rpc,
 };
 use tokio::{
@@ -31,9 +32,8 @@ use super::{
 
 /// Timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A probe times out after this many waits of `PROBE_STEP`. Unlike a single deadline, this tolerates a stall of this process.
+/// The limit of a probe's first exchange, in steps of 100 ms.
 const PROBE_STEPS: u32 = 10;
-const PROBE_STEP: Duration = Duration::from_millis(100);
 
 pub(crate) type ShardKey = (ServerId, usize);
 
@@ -45,6 +45,8 @@ pub(super) enum ConnectError {
     Link(#[from] LinkError),
     #[error("the server closed the connection during the handshake")]
     NoWelcome,
+    #[error("data is corrupted in transit")]
+    Corrupting,
     #[error("the session's program changed during the handshake")]
     Renamed,
     #[error("the address belongs to server {found}, shard {shard}")]
@@ -89,6 +91,8 @@ pub(crate) struct Links<D: Dial> {
     attempts: Rc<Attempts>,
     table: RefCell<BTreeMap<ShardKey, Rc<Link<D::Sender>>>>,
     next_id: Cell<LinkId>,
+    /// The shards whose paths may corrupt data, until the watchdog probes them.
+    pub(super) doubted: RefCell<BTreeSet<ShardKey>>,
 }
 
 impl<D: Dial> Links<D> {
@@ -104,8 +108,8 @@ impl<D: Dial> Links<D> {
             who: Some(rpc::hello::Who::Client(client)),
             ..Default::default()
         };
-        let (alias, table) = Default::default();
-        Self { dial, hello, alias, attempts, table, next_id: Cell::new(1) }
+        let (alias, table, doubted) = Default::default();
+        Self { dial, hello, alias, attempts, table, next_id: Cell::new(1), doubted }
     }
 
     /// Changes the program and instance to which servers attribute the requests. Servers read these names only in a
@@ -200,22 +204,23 @@ impl<D: Dial> Links<D> {
         &self,
         key: ShardKey,
         address: SocketAddr,
+        is_thorough: bool,
     ) -> Result<(), ConnectError> {
-        let mut exchange = pin!(async {
+        let exchange = async |padding_bytes: usize| -> Result<rpc::Welcome, LinkError> {
             let (mut reader, sender) = self.dial.dial(address).await?;
             // The server refuses a hello without an identity, so the probe cannot supersede the session's connection.
-            sender.send(&Frame::Hello(rpc::Hello { who: None, ..self.hello.clone() }.padded()));
+            let hello = rpc::Hello { who: None, ..self.hello.clone() };
+            sender.send(&Frame::Hello(hello.padded(padding_bytes)));
             match reader.next().await? {
-                Some(Frame::Welcome(welcome)) => check_origin(&welcome, key),
-                _ => Err(ConnectError::NoWelcome),
+                Some(Frame::Welcome(welcome)) => Ok(welcome),
+                _ => Err(LinkError::Io(io::ErrorKind::UnexpectedEof.into())),
             }
-        });
-        for _ in 1..PROBE_STEPS {
-            if let Ok(result) = timeout(PROBE_STEP, &mut exchange).await {
-                return result;
-            }
+        };
+        let first = probe::within(PROBE_STEPS, exchange(PADDING_BYTES)).await;
+        if Box::pin(probe::finds_corruption(first.as_ref().err(), is_thorough, exchange)).await {
+            return Err(ConnectError::Corrupting);
         }
-        timeout(PROBE_STEP, exchange).await?
+        check_origin(&first?, key)
     }
 
     /// Returns a test of whether the present connection to a shard has delivered a frame since this call.
@@ -244,6 +249,10 @@ impl<D: Dial> Links<D> {
         let task = spawn_local(async move {
             let result = links.receive(&mut reader, &count, &congestion).await;
             tracing::debug!(server = %key.0, shard = key.1, ?result, "connection ended");
+            // Either end closes the connection after a corrupt header or TLS record.
+            if links.attempts.wait_for(id) {
+                links.doubted.borrow_mut().insert(key);
+            }
             links.close(id);
         });
         let receiving = task.abort_handle();

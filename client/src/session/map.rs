@@ -107,6 +107,17 @@ impl Map {
         self.routes.borrow().values().any(|route| route.servers.contains(&server))
     }
 
+    /// For each shard that is a primary in a cached route, the first segment that it leads.
+    pub(super) fn primaries(&self) -> BTreeMap<ShardKey, SegmentId> {
+        let mut primaries = BTreeMap::new();
+        for route in self.routes.borrow().values() {
+            if let Some((key, _)) = self.shard(route.primary, route.segment) {
+                primaries.entry(key).or_insert(route.segment);
+            }
+        }
+        primaries
+    }
+
     /// Caches `route` if it is newer, and wakes the segment's outstanding attempts if its primary changed.
     pub(super) fn learn(&self, route: &Rc<Route>) {
         if route.segment.volume != self.lock.volume {

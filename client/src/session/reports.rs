@@ -1,7 +1,7 @@
 //! Passes the findings of an attachment's watchdogs to the heartbeat thread, and the heartbeats' results back.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -29,7 +29,8 @@ pub(super) struct Signals {
 #[derive(Default)]
 struct Report {
     stuck: Stuck,
-    unreachable: BTreeSet<ServerId>,
+    /// The servers that have failed their probes, and whether corruption was the cause.
+    unreachable: BTreeMap<ServerId, bool>,
     /// The servers that the leader wants probed.
     ordered: BTreeMap<ServerId, ServerAddress>,
     /// Whether those probes have reached their servers, until a heartbeat takes the results.
@@ -98,11 +99,11 @@ impl Reports {
         report.stuck = stuck;
     }
 
-    pub(super) fn set_unreachable(&self, volume: VolumeId, servers: &BTreeSet<ServerId>) {
+    pub(super) fn set_unreachable(&self, volume: VolumeId, servers: BTreeMap<ServerId, bool>) {
         let mut reports = self.lock();
         let report = reports.entry(volume).or_default();
-        if report.unreachable != *servers {
-            report.unreachable.clone_from(servers);
+        if report.unreachable != servers {
+            report.unreachable = servers;
             self.signal_change();
         }
     }
@@ -147,8 +148,11 @@ impl Reports {
                 request.probed.push(rpc::SessionProbeResult { session, volume, server, reached });
             }
             request.stuck.extend(stuck.iter().map(|(server, &(oldest, requests))| {
-                let is_cut = server.is_some_and(|server| unreachable.contains(&server));
-                let cause = if is_cut { rpc::StuckCause::Unreachable } else { oldest.cause };
+                let cause = match server.and_then(|server| unreachable.get(&server)) {
+                    Some(true) => rpc::StuckCause::Corrupted,
+                    Some(false) => rpc::StuckCause::Unreachable,
+                    None => oldest.cause,
+                };
                 rpc::StuckRequests {
                     session,
                     volume,
@@ -159,8 +163,11 @@ impl Reports {
                     cause: cause.into(),
                 }
             }));
-            let entry = |&ServerId(server)| rpc::UnreachableServer { session, volume, server };
-            request.unreachable.extend(unreachable.iter().map(entry));
+            for (&ServerId(server), &is_corrupting) in &*unreachable {
+                let entry = rpc::UnreachableServer { session, volume, server };
+                request.unreachable.push(entry);
+                request.corrupting.extend(is_corrupting.then_some(entry));
+            }
         }
     }
 }

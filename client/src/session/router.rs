@@ -256,6 +256,7 @@ impl<D: Dial> Router<D> {
                     return self.part_end(*end, answer, segment, extent, tries);
                 }
             };
+            let event = self.locate_damage(event, target, &frame);
             self.waits.note(&mut wait, segment, began, &event);
             let jitter =
                 if event == Event::Answered { 0 } else { self.random.borrow_mut().next_u64() };
@@ -268,6 +269,22 @@ impl<D: Dial> Router<D> {
                 action = retry.step(Event::Expired, 0);
             }
         }
+    }
+
+    /// Has the path to `target` probed if `event` reports a checksum mismatch. If the request's own buffer no longer matches
+    /// its checksums, the path is not at fault and no retry can succeed, so the returned event fails the request.
+    fn locate_damage(&self, event: Event, target: Option<ServerId>, frame: &Frame) -> Event {
+        if let Event::Damaged | Event::Refused(Refusal::BadSum) = event
+            && let Frame::Request { request, .. } = frame
+        {
+            if !is_intact(&request.action) {
+                tracing::error!(segment = %request.segment, "a write's buffer changed while the write was in flight");
+                return Event::Refused(Refusal::Corrupt);
+            }
+            let shard = target.and_then(|server| self.map.shard(server, request.segment));
+            self.links.doubted.borrow_mut().extend(shard.map(|(key, _)| key));
+        }
+        event
     }
 
     /// The segment's route, if its primary is connected and may grant direct reads.
@@ -446,6 +463,17 @@ pub(super) fn class(ask: &Ask<Payload>) -> Class {
         }
         Ask::Zero { .. } => Class::Zero,
         Ask::Flush { .. } => Class::Flush,
+    }
+}
+
+/// Whether the payloads of a request still match their checksums.
+fn is_intact(ask: &Ask<Payload>) -> bool {
+    match ask {
+        Ask::Write { extent, data } | Ask::CopyUp { extent, data } => data.verify(*extent).is_ok(),
+        Ask::Compare { extent, expect, data } => {
+            expect.verify(*extent).is_ok() && data.verify(*extent).is_ok()
+        }
+        _ => true,
     }
 }
 

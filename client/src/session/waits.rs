@@ -42,6 +42,7 @@ impl Waits {
     ) {
         let cause = match event {
             Event::Refused(Refusal::NoSpace) | Event::Unplaceable => StuckCause::NoSpace,
+            Event::Damaged | Event::Refused(Refusal::BadSum) => StuckCause::Corrupted,
             Event::Refused(_) => StuckCause::Refused,
             Event::ConnectionLost { sent: false } => StuckCause::Unreachable,
             Event::ConnectionLost { sent: true } | Event::TryTimedOut => StuckCause::Unanswered,

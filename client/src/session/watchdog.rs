@@ -1,4 +1,4 @@
-//! Reports and logs a session's stuck requests, and probes the servers that leave requests unanswered.
+//! Reports and logs a session's stuck requests, and probes the servers whose requests go unanswered or are corrupted.
 //!
 //! A late reply does not distinguish a broken link from a busy device. A probe does, because it needs no disk.
 
@@ -15,7 +15,7 @@ use tidewater_proto::{
 };
 use tokio::time::sleep;
 
-use super::{dial::Dial, router::Router};
+use super::{dial::Dial, links::ConnectError, router::Router};
 
 /// Interval between checks while requests wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,6 +23,19 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_AFTER: Duration = Duration::from_millis(500);
 /// Leaves time for a failed heartbeat before the leader must raise `REQUEST_STUCK`.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
+/// Consecutive thorough probes that clear a path of corruption. A single probe often survives such a path.
+const CLEAN_RUN: u8 = 20;
+
+/// A server whose last probe failed, or whose path has not yet been cleared of corruption.
+#[derive(Clone, Copy)]
+struct Failure {
+    /// Selects the shard.
+    segment: SegmentId,
+    /// The successes that must follow the last corrupt probe, or 0 if no probe was corrupt.
+    probes_owed: u8,
+}
+
+type Failures = BTreeMap<ServerId, Failure>;
 
 /// Servers to probe, each with a segment that selects the shard.
 type Targets = BTreeMap<ServerId, SegmentId>;
@@ -74,30 +87,37 @@ impl<D: Dial> Watchdog<D> {
     }
 
     async fn watch_links(&self) {
-        let Router { map, waits, lock, reports, .. } = &*self.router;
-        let mut unreachable = Targets::new();
+        let Router { map, waits, lock, links, reports, .. } = &*self.router;
+        let mut known = Failures::new();
         loop {
-            if unreachable.is_empty() {
+            if known.is_empty() && links.doubted.borrow().is_empty() {
                 waits.any().await;
             }
+            let doubted = self.doubted_primaries();
             let mut targets = self.silent_primaries();
-            if targets.is_empty() && unreachable.is_empty() {
+            if targets.is_empty() && doubted.is_empty() && known.is_empty() {
                 sleep(CHECK_INTERVAL).await;
                 continue;
             }
             // Stay with the shard that failed, because a firewall may block a single port.
-            targets.extend(unreachable.iter().filter(|(server, _)| map.uses(**server)));
-            let mut failed = self.probe(&targets, &unreachable).await;
+            let used = known.iter().filter(|(server, _)| map.uses(**server));
+            targets.extend(used.map(|(&server, failure)| (server, failure.segment)));
+            let is_thorough = !doubted.is_empty() || known.values().any(|f| f.probes_owed > 0);
+            let all = doubted.into_iter().chain(targets.clone()).collect();
+            let mut failed = self.probe(&all, &known, is_thorough).await;
+            // A server that has only closed a connection may be restarting, which is no reason to report it.
+            failed.retain(|server, f| f.probes_owed > 0 || targets.contains_key(server));
             // The leader needs to know whether another member would be a better primary.
-            let new = failed.iter().filter(|(server, _)| !unreachable.contains_key(server));
+            let new = failed.iter().filter(|(server, _)| !known.contains_key(server));
             let mut others = Targets::new();
-            for route in new.filter_map(|(_, segment)| map.route(segment.index)) {
-                let servers = route.servers.iter().filter(|server| !targets.contains_key(server));
+            for route in new.filter_map(|(_, failure)| map.route(failure.segment.index)) {
+                let servers = route.servers.iter().filter(|server| !all.contains_key(server));
                 others.extend(servers.map(|&server| (server, route.segment)));
             }
-            failed.extend(self.probe(&others, &unreachable).await);
-            unreachable = failed;
-            reports.set_unreachable(lock.volume, &unreachable.keys().copied().collect());
+            failed.extend(self.probe(&others, &known, is_thorough).await);
+            known = failed;
+            let causes = known.iter().map(|(&server, failure)| (server, failure.probes_owed > 0));
+            reports.set_unreachable(lock.volume, causes.collect());
             sleep(PROBE_AFTER).await;
         }
     }
@@ -109,13 +129,22 @@ impl<D: Dial> Watchdog<D> {
             let targets = reports.ordered_probes(lock.volume).await;
             let probes = targets.iter().map(|target| async move {
                 let shards = target.shards.iter().enumerate();
-                let shards =
-                    shards.map(|(shard, &address)| links.probe((target.server, shard), address));
+                let shards = shards
+                    .map(|(shard, &address)| links.probe((target.server, shard), address, false));
                 let is_reached = join_all(shards).await.iter().all(Result::is_ok);
                 reports.set_probed(lock.volume, target.server, is_reached);
             });
             join_all(probes).await;
         }
+    }
+
+    fn doubted_primaries(&self) -> Targets {
+        let doubted = self.router.links.doubted.take();
+        if doubted.is_empty() {
+            return Targets::new();
+        }
+        let primaries = self.router.map.primaries();
+        doubted.iter().filter_map(|key| Some((key.0, *primaries.get(key)?))).collect()
     }
 
     fn silent_primaries(&self) -> Targets {
@@ -127,26 +156,36 @@ impl<D: Dial> Watchdog<D> {
         routes.map(|route| (route.primary, route.segment)).collect()
     }
 
-    /// Returns the unreachable `targets`, and logs how they differ from the `known` ones.
-    async fn probe(&self, targets: &Targets, known: &Targets) -> Targets {
+    /// Returns the `targets` that fail, and logs how they differ from the `known` ones.
+    async fn probe(&self, targets: &Targets, known: &Failures, is_thorough: bool) -> Failures {
         let probes = targets.iter().map(|(&server, &segment)| async move {
             let volume = &self.name;
             let (key, address) = self.router.map.shard(server, segment)?;
             let has_replied = self.router.links.watch_replies(key);
-            match (self.router.links.probe(key, address).await, known.contains_key(&server)) {
-                (Ok(()), false) => None,
-                (Ok(()), true) => {
+            let result = self.router.links.probe(key, address, is_thorough).await;
+            let probes_owed = match (result, known.get(&server).map(|f| f.probes_owed)) {
+                (Ok(()), None) => return None,
+                (Ok(()), Some(0 | 1)) => {
                     tracing::info!(volume, %server, "the chunkserver is reachable again");
-                    None
+                    return None;
                 }
-                (Err(_), true) => Some((server, segment)),
+                (Ok(()), Some(owed)) => owed - 1,
+                (Err(ConnectError::Corrupting), owed) => {
+                    if owed.unwrap_or(0) == 0 {
+                        tracing::warn!(volume, %server, %address, "the link to a chunkserver corrupts data");
+                    }
+                    CLEAN_RUN
+                }
+                (Err(_), Some(owed)) => owed,
                 // The link or the shard is only busy.
-                (Err(_), false) if has_replied() => None,
-                (Err(error), false) => {
-                    tracing::warn!(volume, %server, %address, %error, "cannot reach a chunkserver");
-                    Some((server, segment))
+                (Err(_), None) if has_replied() => return None,
+                (Err(error), None) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(volume, %server, %address, error, "cannot reach a chunkserver");
+                    0
                 }
-            }
+            };
+            Some((server, Failure { segment, probes_owed }))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }

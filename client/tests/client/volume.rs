@@ -134,8 +134,7 @@ async fn damaged_bytes_are_never_handed_out() {
         fake.world().faults = vec![Fault::Damage];
         assert_eq!(volume.read_at(0, 8192).await.expect("read again"), vec![1; 8192]);
         fake.world().faults = vec![Fault::Damage; 10];
-        let error = volume.read_at(0, 8192).await.expect_err("given up");
-        assert_eq!(error.kind, Kind::Corrupt);
+        assert_eq!(volume.read_at(0, 8192).await.expect("never given up"), vec![1; 8192]);
     })
     .await;
 }
@@ -157,7 +156,7 @@ async fn io_threads_keep_the_contract_checksums_deduplication_and_loss_reports()
         fake.world().faults = vec![Fault::Damage];
         assert!(volume.read_at(0, 512 << 10).await.expect("read again") == data);
         fake.world().faults = vec![Fault::Damage; 10];
-        assert_eq!(volume.read_at(0, 512 << 10).await.err().map(|e| e.kind), Some(Kind::Corrupt));
+        assert!(volume.read_at(0, 512 << 10).await.expect("never given up") == data);
 
         fake.world().faults = vec![Fault::LoseWrite];
         assert_eq!(volume.clone().flush().await.expect_err("reported").kind, Kind::Lost);

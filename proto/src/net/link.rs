@@ -57,6 +57,20 @@ pub enum LinkError {
     Frame(#[from] FrameError),
 }
 
+impl LinkError {
+    /// Whether a checksum, or TLS at either end, has shown that bytes changed in transit.
+    pub fn is_corruption(&self) -> bool {
+        use rustls::{AlertDescription::BadRecordMac, Error};
+        match self {
+            Self::Frame(error) => matches!(error, FrameError::HeaderSum | FrameError::BodySum),
+            Self::Io(error) => matches!(
+                error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()),
+                Some(Error::DecryptError | Error::AlertReceived(BadRecordMac))
+            ),
+        }
+    }
+}
+
 /// Splits a socket into a frame reader, a frame sender and a [`Writer`], which the caller must run.
 ///
 /// # Errors

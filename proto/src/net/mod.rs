@@ -4,6 +4,7 @@ pub mod backlog;
 pub mod interfaces;
 pub mod link;
 pub mod meta_client;
+pub mod probe;
 pub mod socket;
 pub mod tls;
 pub mod transport;

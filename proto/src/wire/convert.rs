@@ -53,10 +53,10 @@ pub enum Malformed {
 }
 
 impl rpc::Hello {
-    /// Makes the handshake larger than a jumbo frame, so that it fails on a link that drops large packets.
+    /// Adds `bytes` of padding, which the shard returns. The handshake then tests the path for large packets.
     #[must_use]
-    pub fn padded(self) -> Self {
-        Self { padding: bytes::Bytes::from_static(&[0; 9 << 10]), ..self }
+    pub fn padded(self, bytes: usize) -> Self {
+        Self { padding: vec![0; bytes].into(), ..self }
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
 use tidewater_proto::{
     frame::Frame,
     link::{self, FrameReader, FrameSender, LinkError},
+    probe::PADDING_BYTES,
     rpc, tls, transport,
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -107,7 +108,11 @@ async fn open(
     let Some(shard) = weak.upgrade() else { return Ok(None) };
     let hello = shard.borrow().local.hello(peer.server, lane);
     // A bulk connection that carries only small packets would stall transfers while the peer seems to answer.
-    sender.send(&Frame::Hello(if lane == Lane::Bulk { hello.padded() } else { hello }));
+    sender.send(&Frame::Hello(if lane == Lane::Bulk {
+        hello.padded(PADDING_BYTES)
+    } else {
+        hello
+    }));
     drop(shard);
     let writing = AbortOnDropHandle::new(tokio::task::spawn_local(writer.run()));
     let welcome =

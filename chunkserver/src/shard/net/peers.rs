@@ -35,6 +35,8 @@ const FRAGMENT_QUEUE_BYTES_MAX: usize = 64 << 20;
 const LEASES_PER_FRAME: usize = 4_096;
 /// Interval between keepalive frames on each link.
 const KEEPALIVE: Duration = Duration::from_millis(250);
+/// How long a corrupt frame is reported. At least one heartbeat falls within this time.
+const DAMAGE_REPORTED_FOR: Duration = Duration::from_millis(600);
 
 /// The receiver of a shard's notices to another shard. No replica has this id, so older versions ignore them.
 const NOBODY: ReplicaId = ReplicaId(0);
@@ -80,6 +82,8 @@ pub(in crate::shard) struct Peers {
     progress_at: Option<Time>,
     /// When congestion last restarted any peer's failure timeout. Ticks skip the per-link lookup unless this is recent.
     excused_until: Option<Time>,
+    /// When a frame from each server last arrived corrupt.
+    damaged_at: BTreeMap<ServerId, Time>,
     pub(in crate::shard) hearing: Arc<Hearing>,
 }
 
@@ -169,6 +173,13 @@ impl Peers {
         }
         self.is_limiting |= self.is_saturated(local);
         self.progress_at > before
+    }
+
+    /// The servers from which a corrupt frame has just arrived.
+    pub(in crate::shard) fn damaged(&self, now: Time) -> impl Iterator<Item = ServerId> {
+        let recent =
+            self.damaged_at.iter().filter(move |(_, at)| now.since(**at) < DAMAGE_REPORTED_FOR);
+        recent.map(|(&server, _)| server)
     }
 
     /// Whether any link has been saturated within the silence timeout.
@@ -490,6 +501,15 @@ impl Shard {
         self.peers.connections
     }
 
+    /// Records that a frame from `peer` was corrupted in transit, so that the path is probed. The caller closes the connection.
+    pub fn peer_damaged(&mut self, peer: PeerShard) {
+        let now = self.local.now();
+        self.peers.damaged_at.retain(|_, at| now.since(*at) < DAMAGE_REPORTED_FOR);
+        if self.peers.damaged_at.insert(peer.server, now).is_none() {
+            tracing::warn!(server = %peer.server, "data from a chunkserver was corrupted in transit");
+        }
+    }
+
     /// Handles a peer's frame. Returns false if the connection must be closed.
     pub fn peer_frame(&mut self, peer: PeerShard, connection: u64, frame: Frame) -> bool {
         let newest = [Lane::Prompt, Lane::Bulk].map(|lane| self.peers.incoming.get(&(peer, lane)));
@@ -555,7 +575,7 @@ impl Shard {
 
     fn peer_message(&mut self, peer: PeerShard, wire: Wire) -> bool {
         if !checksums_match(&wire.message) {
-            tracing::warn!(segment = %wire.segment, from = %wire.from, "payload corrupted in transit");
+            self.peer_damaged(peer);
             return false;
         }
         if !lies_within(&wire.message, self.local.segment_bytes) {

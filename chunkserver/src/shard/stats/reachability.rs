@@ -21,6 +21,7 @@ struct Observation {
     at: Time,
     silent: BTreeSet<ServerId>,
     is_saturated: bool,
+    is_damaged: bool,
 }
 
 /// The latest observation, shared with the control loop.
@@ -37,13 +38,16 @@ impl Reachability {
         }
         report.silent.extend(latest.silent.iter().map(|server| server.0));
         report.saturated |= latest.is_saturated;
+        report.damaged |= latest.is_damaged;
     }
 }
 
 impl Shard {
     pub(in crate::shard) fn publish_reachability(&self) {
         let now = self.local.now();
-        let mut silent = BTreeSet::new();
+        // The sender of a corrupt frame must send it again, which counts as a wait for that server.
+        let mut silent: BTreeSet<_> = self.peers.damaged(now).collect();
+        let is_damaged = !silent.is_empty();
         for id in self.replicas.activity.awake().take(EXAMINED_MAX) {
             let Some(replica) = self.replicas.get(id) else { continue };
             for late in replica.late_members(now) {
@@ -54,7 +58,7 @@ impl Shard {
         let is_saturated = self.peers.is_saturated(&self.local);
         let shared = &self.local.counters.reachability.0;
         *shared.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Observation { at: now, silent, is_saturated });
+            Some(Observation { at: now, silent, is_saturated, is_damaged });
     }
 
     /// Returns this shard's observations of its peers, without results of probes. The simulator puts them in its

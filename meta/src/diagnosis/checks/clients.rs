@@ -7,6 +7,7 @@ use tidewater_proto::{
     rpc::StuckCause,
 };
 
+use super::network::{CORRUPTED, HARDWARE};
 use crate::{
     diagnosis::{Observations, Problem},
     fleet::{Detector, Millis},
@@ -32,6 +33,7 @@ pub(crate) fn stuck(state: &ClusterState, detector: &Detector, now: Millis) -> V
                 StuckCause::Unreachable => "the client cannot reach the server",
                 StuckCause::Unanswered => "the server does not answer",
                 StuckCause::Refused => "the server keeps refusing the request",
+                StuckCause::Corrupted => CORRUPTED,
                 StuckCause::NoSpace => "there is no space; delete or trim data, or add capacity",
                 StuckCause::Unspecified => "the client cannot look up or place the segment",
             };
@@ -52,14 +54,20 @@ pub(crate) fn unreachable_servers(state: &ClusterState, observed: &Observations)
     let clients = &observed.detector.clients;
     let mut found = BTreeSet::new();
     for (report, name, holder) in clients.with_holders(state) {
-        for (_, server) in report.unreachable.intersection(&clients.links().broken) {
+        for link @ (_, server) in report.unreachable.intersection(&clients.links().broken) {
             let shards = state.servers.get(server).into_iter().flat_map(|row| &row.address.shards);
             let addresses: Vec<_> = shards.map(ToString::to_string).collect();
-            let message = format!(
-                "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU from that host \
-                 to {}",
-                addresses.join(", ")
-            );
+            let addresses = addresses.join(", ");
+            let message = if report.corrupting.contains(link) {
+                format!(
+                    "between {holder} and {server}, {CORRUPTED}; check {HARDWARE} from that host to {addresses}"
+                )
+            } else {
+                format!(
+                    "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU from that host \
+                     to {addresses}"
+                )
+            };
             found.insert((name.to_owned(), message));
         }
     }

@@ -21,6 +21,8 @@ use crate::{
 const NAMED_MAX: usize = 8;
 /// How long a server must have missed its heartbeats before frames from it show that it is still running.
 const STILL_HEARD_AFTER: Millis = 3_000;
+pub(super) const CORRUPTED: &str = "data is corrupted in transit";
+pub(super) const HARDWARE: &str = "the cables, network cards and switch ports";
 
 type Servers = BTreeSet<ServerId>;
 
@@ -48,7 +50,7 @@ pub(crate) fn of_chunkservers(
 fn of_clients(state: &ClusterState, detector: &Detector) -> Vec<Problem> {
     let explained = detector.paths.picture().affected();
     let mut found = Vec::new();
-    for (host, unreached) in detector.clients.broken_by_host(state) {
+    for (host, (unreached, is_corrupting)) in detector.clients.broken_by_host(state) {
         let servers = &unreached - &explained;
         if servers.is_empty() {
             continue;
@@ -56,8 +58,13 @@ fn of_clients(state: &ClusterState, detector: &Detector) -> Vec<Problem> {
         let rows = servers.iter().filter_map(|server| state.servers.get(server));
         let ports: BTreeSet<_> =
             rows.flat_map(|row| &row.address.shards).map(std::net::SocketAddr::port).collect();
+        let (symptom, check) = if is_corrupting {
+            (CORRUPTED, HARDWARE)
+        } else {
+            ("probes fail", "the firewalls, the routes and the MTU")
+        };
         let message = format!(
-            "from the clients on host {host:?} to {} on port {}, probes fail; check the firewalls, the routes and the MTU",
+            "from the clients on host {host:?} to {} on port {}, {symptom}; check {check}",
             with_hosts(state, &servers),
             list(ports)
         );
@@ -94,7 +101,9 @@ fn describe_direction(state: &ClusterState, faults: &[(Pair, Fault)]) -> Option<
     let from = faults.iter().map(|((from, _), _)| *from).collect();
     let to = faults.iter().map(|((_, to), _)| *to).collect();
     let ports: BTreeSet<_> = faults.iter().map(|(_, fault)| fault.port).collect();
-    let symptom = match first.kind {
+    let is_corrupting = faults.iter().any(|(_, fault)| fault.kind == PathFault::Corrupt);
+    let symptom = match if is_corrupting { PathFault::Corrupt } else { first.kind } {
+        PathFault::Corrupt => CORRUPTED,
         _ if faults.iter().any(|(_, fault)| fault.is_lossy) => "packets are lost",
         PathFault::Refused => "connections are refused",
         PathFault::NoReply => "connections open, but a large handshake gets no reply",
@@ -119,8 +128,8 @@ fn both_directions(
         faults.filter(|&(path, fault)| fault.is_lasting && crosses(path) && includes(path));
     let (inbound, outbound): (Vec<_>, Vec<_>) = faults.partition(|((_, to), _)| side.contains(to));
     let has = |holds: fn(&Fault) -> bool| inbound.iter().chain(&outbound).any(|(_, f)| holds(f));
-    let check = if has(|fault| fault.is_lossy) {
-        "the cables, network cards and switch ports"
+    let check = if has(|fault| fault.is_lossy || fault.kind == PathFault::Corrupt) {
+        HARDWARE
     } else if has(|fault| fault.kind == PathFault::NoReply) {
         "the MTU, and the TLS certificates if there are any"
     } else {

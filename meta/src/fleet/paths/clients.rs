@@ -34,6 +34,8 @@ pub(crate) struct Report {
     pub(crate) at: Millis,
     pub(crate) stuck: Vec<rpc::StuckRequests>,
     pub(crate) unreachable: BTreeSet<Link>,
+    /// The unreachable links whose probes were corrupted in transit.
+    pub(crate) corrupting: BTreeSet<Link>,
 }
 
 /// The links that scheduling must take into account.
@@ -92,10 +94,17 @@ impl ClientReports {
                 report.stuck.push(*entry);
             }
         }
+        let corrupting: BTreeSet<_> = (request.corrupting.iter())
+            .map(|entry| (entry.session, (VolumeId(entry.volume), ServerId(entry.server))))
+            .collect();
         for entry in request.unreachable.iter().filter(|entry| reads(entry.session, entry.volume)) {
             let report = self.sessions.entry(SessionId(entry.session)).or_insert_with(empty);
             if report.unreachable.len() < ENTRIES_MAX {
-                report.unreachable.insert((VolumeId(entry.volume), ServerId(entry.server)));
+                let link = (VolumeId(entry.volume), ServerId(entry.server));
+                report.unreachable.insert(link);
+                report
+                    .corrupting
+                    .extend(corrupting.contains(&(entry.session, link)).then_some(link));
             }
         }
     }
@@ -158,16 +167,18 @@ impl ClientReports {
         })
     }
 
-    /// The responsive servers that the clients on each host cannot reach.
+    /// The responsive servers that the clients on each host cannot reach, and whether corruption is a cause.
     pub(crate) fn broken_by_host<'a>(
         &self,
         state: &'a ClusterState,
-    ) -> BTreeMap<&'a str, BTreeSet<ServerId>> {
-        let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+    ) -> BTreeMap<&'a str, (BTreeSet<ServerId>, bool)> {
+        let mut hosts = BTreeMap::<_, (BTreeSet<_>, bool)>::new();
         for (session, report) in &self.sessions {
             let Some(row) = state.attachments.get(session) else { continue };
-            for &(_, server) in report.unreachable.intersection(&self.links.broken) {
-                hosts.entry(row.holder.host.as_str()).or_default().insert(server);
+            for link in report.unreachable.intersection(&self.links.broken) {
+                let (servers, is_corrupting) = hosts.entry(row.holder.host.as_str()).or_default();
+                servers.insert(link.1);
+                *is_corrupting |= report.corrupting.contains(link);
             }
         }
         hosts
