@@ -269,4 +269,12 @@ pub enum SetChange {
         /// The member that leads from now on.
         keep: ReplicaId,
     },
+    /// End a recovery whose survivor has failed, and continue from returnable former members. The survivor and its
+    /// learners are discarded. Raises the epoch.
+    Return {
+        /// The former member that leads from now on.
+        to: ReplicaId,
+        /// A second former member. Without one, the set holds requests until it has promoted a learner.
+        with: Option<ReplicaId>,
+    },
 }

@@ -82,7 +82,8 @@ fn proposal(
         SetChange::Handover { .. }
         | SetChange::Replace { .. }
         | SetChange::Force { .. }
-        | SetChange::Recover { .. } => {
+        | SetChange::Recover { .. }
+        | SetChange::Return { .. } => {
             return None;
         }
     };

@@ -57,7 +57,7 @@ pub(super) struct Replicas {
     pub(super) lost: BTreeMap<ReplicaId, CopyReport>,
     /// Segments whose local member may have lost its data.
     pub(super) missing: BTreeSet<SegmentId>,
-    /// Segments whose record lists an absent replica. This shard may have to report a log position for them (rule 11).
+    /// Segments whose record lists an absent or returnable replica, about which this shard may have to report (rule 11).
     pub(super) comparing: BTreeSet<SegmentId>,
     /// Those of the `lost` replicas that will return with their device.
     pub(super) paused: BTreeSet<ReplicaId>,
@@ -227,7 +227,7 @@ impl Shard {
         self.create_fresh(&record);
         self.peers.connect_to(&record, server);
         self.fragments.observe(&record);
-        if !record.recovery.absent.is_empty() {
+        if !record.recovery.absent.is_empty() || record.is_provisional() {
             self.replicas.comparing.insert(segment);
         }
         if self.lost_member(segment).is_some() {

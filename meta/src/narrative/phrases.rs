@@ -56,6 +56,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::PrimaryReplaced, "{} primary {servers} of {}", "Failed over {segments} to {servers}"),
     (Kind::SetForced, "{} primary {servers} of {}", "Forced {segments} onto {servers}"),
     (Kind::SetRecovering, "{} primary {servers} of {}", "Started to recover {segments} from {servers}"),
+    (Kind::SetReturned, "{} of {servers}", "Returned {segments} to the earlier replicas on {servers}"),
     (Kind::ReplicaCompared, "{} on {servers}: {}", "Compared the returning replica of {segments} on {servers}"),
     (Kind::ReplicaCompared, "{} on {servers}", "Compared the returning replica of {segments} on {servers}"),
     (Kind::LearnerAdded, "{} on {servers}", "Started to replicate {segments} to {servers}"),

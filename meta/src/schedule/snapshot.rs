@@ -80,7 +80,9 @@ fn unchanged_since<T: Copy + Eq>(slot: &mut Option<(T, Millis)>, value: T, now: 
 impl Cuts {
     pub(crate) fn report(&mut self, state: &ClusterState, report: &rpc::SnapshotReport) {
         let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
-        if !state.snapshots.cuts.contains(&report.cut) || state.segment(segment).is_none() {
+        // The primary repeats its report, so the cut continues once no return can replace its log (INV-RETURN).
+        let record = state.segment(segment).filter(|record| !record.is_provisional());
+        if !state.snapshots.cuts.contains(&report.cut) || record.is_none() {
             return;
         }
         let reports = self.0.entry(report.cut).or_default();

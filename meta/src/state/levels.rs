@@ -31,7 +31,11 @@ impl Command {
             Liveness::Unmonitored => BASE,
         };
         match self {
-            Self::Clients(_) => RELEASE_0_5,
+            Self::ChangeSet(ChangeSet { change: SetChange::Return { .. }, .. })
+            | Self::Clients(_) => RELEASE_0_5,
+            Self::ReportLogs { reports, .. } if reports.iter().any(|one| one.is_damaged) => {
+                RELEASE_0_5
+            }
             Self::ChangeSet(ChangeSet { change: SetChange::Recover { .. }, .. })
             | Self::RegisterServer(RegisterServer { is_unverified: true, .. })
             | Self::RecordConsoleAction { .. }

@@ -358,12 +358,15 @@ impl Tables {
         self.running.contains(&volume) || self.homes.contains(&volume)
     }
 
-    /// Drops the certificates of replicas that are no longer members: catch-up will rewrite their data.
+    /// Drops the certificates of replicas that have left the set, because catch-up will rewrite their data. A
+    /// returnable replica comes back unchanged.
     pub(super) fn void_certificates(&mut self, record: &SegmentRecord) {
-        let is_member = |replica: &ReplicaId| record.member(*replica).is_some();
-        let stale = self.intent(record.segment).is_some_and(|i| !i.certified.iter().all(is_member));
+        let is_valid = |replica: &ReplicaId| {
+            record.member(*replica).is_some() || record.recovery.returnable.contains(replica)
+        };
+        let stale = self.intent(record.segment).is_some_and(|i| !i.certified.iter().all(is_valid));
         if stale && let Some(intent) = self.intents.get_mut(&record.segment) {
-            intent.certified.retain(is_member);
+            intent.certified.retain(is_valid);
         }
     }
 }

@@ -370,7 +370,7 @@ impl ClusterState {
     pub(crate) fn put_segment(&mut self, mut record: SegmentRecord) {
         let segment = record.segment;
         record.aside.retain(|aside| record.learners.iter().any(|l| l.replica == *aside));
-        apply::recovery::prune(&mut record);
+        record.settle_recovery();
         self.touch(segment);
         if let Some(before) = self.segments.get(&segment) {
             self.index.subtract(before);

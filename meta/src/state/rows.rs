@@ -323,6 +323,7 @@ named! {
         PrimaryReplaced = "primary-replaced",
         SetForced = "set-forced",
         SetRecovering = "set-recovering",
+        SetReturned = "set-returned",
         ReplicaCompared = "replica-compared",
         LearnerAdded = "learner-added",
         CopyRetired = "copy-retired",

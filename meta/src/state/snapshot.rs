@@ -246,10 +246,10 @@ pub(crate) struct TableReport {
 }
 
 impl TableReport {
-    /// Returns `None` unless `report` describes a table and the segment's record is unchanged.
+    /// Returns `None` unless `report` describes a table, and the segment's record is unchanged and not provisional.
     pub(crate) fn current(state: &ClusterState, report: &rpc::SnapshotReport) -> Option<Self> {
         let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
-        let revision = state.segment(segment)?.revision;
+        let revision = state.segment(segment).filter(|record| !record.is_provisional())?.revision;
         (report.cut == 0 && revision.0 == report.revision).then(|| Self {
             segment,
             revision,

@@ -75,7 +75,15 @@ impl Scene {
             let volume = segment.volume;
             let index = segment.index;
             let epoch = absent.epoch;
-            Some(rpc::LogReport { volume, index, replica, last, commit: last, epoch })
+            Some(rpc::LogReport {
+                volume,
+                index,
+                replica,
+                last,
+                commit: last,
+                epoch,
+                is_damaged: false,
+            })
         };
         let logs = self.segments().await.iter().filter_map(report).collect();
         let beat = rpc::HeartbeatRequest { logs, ..heartbeat(server, 100 + server) };

@@ -679,7 +679,10 @@ impl World {
             }),
             SetChange::Withdraw => self.commit(|r| r.epoch = r.epoch.next()),
             SetChange::Recover { keep } => self.recover(keep),
-            SetChange::Handover { .. } | SetChange::Replace { .. } | SetChange::Force { .. } => {
+            SetChange::Handover { .. }
+            | SetChange::Replace { .. }
+            | SetChange::Force { .. }
+            | SetChange::Return { .. } => {
                 return false;
             }
         }

@@ -1,9 +1,9 @@
 //! Block repair: replaces corrupt blocks with data from other replicas, then retries the failed read once.
 //!
 //! The store accepts a replacement that matches the locally stored checksum, or that comes from a replica
-//! with the same last change to the chunk. Repair is therefore independent of epochs and leases: any replica
-//! may be asked, and late or duplicate answers are harmless. Replicas are asked one at a time and skipped on
-//! timeout.
+//! with the same last change to the chunk. Repair therefore needs no lease, and late or duplicate answers are
+//! harmless. Any replica may be asked, unless a return has discarded it, because its sequences then name other
+//! changes. Replicas are asked one at a time and skipped on timeout.
 //!
 //! If no replica has the entire extent intact, each corrupt block is requested separately, because replicas
 //! may be corrupt in different blocks. A block counts as lost only when every replica has answered. Until
@@ -152,10 +152,19 @@ impl RepairHandler<'_> {
 
     /// The segment's other replicas in the order to ask them: members, learners, former members.
     fn others(&self, replica: ReplicaId) -> VecDeque<ReplicaId> {
-        let record = self.replicas.record_of(replica);
-        let copies =
-            record.into_iter().flat_map(|r| r.members.iter().chain(&r.learners).chain(&r.former));
-        copies.map(|copy| copy.replica).filter(|&copy| copy != replica).collect()
+        let Some(record) = self.replicas.record_of(replica) else { return VecDeque::new() };
+        let copies = record.members.iter().chain(&record.learners).chain(&record.former);
+        let may_supply = |&copy: &ReplicaId| copy != replica && !record.recovery.is_discarded(copy);
+        copies.map(|copy| copy.replica).filter(may_supply).collect()
+    }
+
+    /// Whether equal sequences are known to mean equal changes at the local `replica` and at `other` (INV-RETURN).
+    fn shares_log(&self, replica: ReplicaId, other: ReplicaId) -> bool {
+        let local = self.replicas.get(replica).zip(self.replicas.record_of(replica));
+        // A follower can commit entries after a return before it receives the record that says so.
+        local.is_some_and(|(local, record)| {
+            local.promised() <= record.epoch && !record.recovery.is_discarded(replica)
+        }) && self.others(replica).contains(&other)
     }
 
     /// Asks the next replica or, if none is left, checks which blocks remain corrupt.
@@ -253,6 +262,8 @@ impl RepairHandler<'_> {
                 let back = RepairMessage { segment, from: to, to: from, extent, message };
                 self.serve_request(back);
             }
+            // The request times out, so the block does not count as lost.
+            RepairBody::Blocks { .. } | RepairBody::Hole { .. } if !self.shares_log(to, from) => {}
             RepairBody::Blocks { image, changed } => {
                 if image.verify(extent).is_ok() {
                     self.take_blocks((to, from), extent, image, changed);

@@ -1,9 +1,10 @@
-//! The log positions with which meta compares an absent replica with the log that survived without it (rule 11).
+//! The log positions with which meta compares an absent replica with the log that survived without it, and the damage
+//! that keeps a set from returning to a replica (rule 11).
 
 use std::sync::{Mutex, PoisonError};
 
 use tidewater_proto::{
-    ids::{Sequence, ServerId},
+    ids::{ReplicaId, SegmentId, Sequence, ServerId},
     record::SegmentRecord,
     recovery::Absent,
     rpc,
@@ -26,6 +27,9 @@ impl LogReports {
 
 /// Whether the comparison needs a report from `server` next. The primary reports first.
 fn is_due(record: &SegmentRecord, absent: &Absent, server: ServerId) -> bool {
+    if absent.discarded {
+        return false;
+    }
     if absent.surviving.is_none() {
         return record.primary_member().server == server;
     }
@@ -53,7 +57,18 @@ fn report(replicas: &Replicas, record: &SegmentRecord, absent: &Absent) -> Optio
         epoch: absent.epoch.0,
         last: last.0,
         commit: commit.0,
+        is_damaged: false,
     })
+}
+
+fn damage_report(segment: SegmentId, replica: ReplicaId) -> rpc::LogReport {
+    rpc::LogReport {
+        volume: segment.volume.0,
+        index: segment.index,
+        replica: replica.0,
+        is_damaged: true,
+        ..rpc::LogReport::default()
+    }
 }
 
 impl Shard {
@@ -70,6 +85,13 @@ impl Shard {
                 for absent in record.recovery.absent.iter().filter(|a| is_due(record, a, server)) {
                     is_finished = false;
                     reports.extend(report(&self.replicas, record, absent));
+                }
+                let own = record.copy_on(server).map(|own| own.replica);
+                if let Some(own) = own.filter(|own| record.recovery.returnable.contains(own)) {
+                    // The replica may become damaged at any time.
+                    is_finished = false;
+                    reports
+                        .extend(self.has_lost(segment, own).then(|| damage_report(segment, own)));
                 }
             }
             if is_finished {

@@ -56,7 +56,8 @@ fn changes(
     pool: &mut Pool<'_>,
 ) -> Vec<Change> {
     let coding = &record.coding;
-    let is_primary = record.primary_member().server == server;
+    // A return may replace the log on which a provisional primary reports (INV-RETURN).
+    let is_primary = record.primary_member().server == server && !record.is_provisional();
     let change = match *report {
         Report::Wanted { revision, chunks } => {
             let may_begin = is_primary && revision == record.revision && may_begin(record);
@@ -88,7 +89,7 @@ fn changes(
                 BaseState::Draining => Some(Change::Retire { base: base.id, epoch }),
             })
         }
-        Report::Usage(ref usage) if is_current(record, server, usage) => {
+        Report::Usage(ref usage) if is_primary && is_current(record, server, usage) => {
             let encoded = Change::Encoded { id: usage.encoded };
             return superseded(record, usage).into_iter().chain([encoded]).collect();
         }

@@ -51,6 +51,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::PrimaryReplaced
         | K::SetForced
         | K::SetRecovering
+        | K::SetReturned
         | K::LearnerAdded
         | K::CopyRetired => true,
         K::ClusterCreated
@@ -101,7 +102,7 @@ fn concerns_sets(kind: EventKind) -> bool {
     }
 }
 
-const ALL: [EventKind; 15] = [
+const ALL: [EventKind; 16] = [
     EventKind::ClusterRestored,
     EventKind::ServerRestarted,
     EventKind::VolumePurged,
@@ -115,6 +116,7 @@ const ALL: [EventKind; 15] = [
     EventKind::PrimaryReplaced,
     EventKind::SetForced,
     EventKind::SetRecovering,
+    EventKind::SetReturned,
     EventKind::LearnerAdded,
     EventKind::CopyRetired,
 ];
@@ -256,6 +258,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.learn(LearnerSource::Spare(ServerId(5)));
     audited.change(SetChange::Promote { replica: on(&audited, 5) });
     audited.change(SetChange::Recover { keep: fourth });
+    audited.change(SetChange::Return { to: on(&audited, 5), with: None });
 
     // Purge one volume by operator request and one by expiry.
     for (name, id) in [("asked", 2), ("over", 3)] {

@@ -206,8 +206,7 @@ mod tests {
             ..testing::record(&[1, 2])
         };
         let mut diverged = stale.clone();
-        let absent =
-            Absent { replica: ReplicaId(3), epoch: Epoch(1), surviving: None, diverged: true };
+        let absent = Absent { diverged: true, ..Absent::new(ReplicaId(3), Epoch(1)) };
         diverged.recovery.absent.push(absent);
         let inactive = SegmentRecord { epoch: Epoch(2), ..stale.clone() };
         let below_floor = SegmentRecord { members: vec![member(1)], ..stale.clone() };

@@ -3,17 +3,18 @@
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
+    feature_level::RELEASE_0_5,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, ServerId, VolumeId},
     record::{Durability, Member, SegmentRecord},
     recovery::{Absent, Unproven},
     rpc,
 };
 
-use super::{Step, batch::BATCH_MAX, events::Note, old_logs};
+use super::{Step, batch::BATCH_MAX, events::Note, old_logs, segments::give_up};
 use crate::state::{
     ClusterState,
     outcome::{Applied, Rejected},
-    rows::EventKind,
+    rows::{EventKind, is_default},
 };
 
 /// One side of the comparison of an absent replica; see [`rpc::LogReport`].
@@ -24,6 +25,8 @@ pub(crate) struct LogReport {
     pub(crate) epoch: Epoch,
     pub(crate) last: Sequence,
     pub(crate) commit: Sequence,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_damaged: bool,
 }
 
 impl From<&rpc::LogReport> for LogReport {
@@ -34,6 +37,7 @@ impl From<&rpc::LogReport> for LogReport {
             epoch: Epoch(report.epoch),
             last: Sequence(report.last),
             commit: Sequence(report.commit),
+            is_damaged: report.is_damaged,
         }
     }
 }
@@ -45,8 +49,7 @@ pub(super) fn begin(record: &mut SegmentRecord, keep: ReplicaId) -> Result<(), R
     }
     let epoch = record.epoch;
     for member in record.members.extract_if(.., |member| member.replica != keep) {
-        let absent = Absent { replica: member.replica, epoch, surviving: None, diverged: false };
-        record.recovery.absent.push(absent);
+        record.recovery.absent.push(Absent::new(member.replica, epoch));
         record.former.push(member);
     }
     record.primary = keep;
@@ -54,17 +57,36 @@ pub(super) fn begin(record: &mut SegmentRecord, keep: ReplicaId) -> Result<(), R
     Ok(())
 }
 
-/// Drops the entries that no longer apply. Every stored record passes through here.
-pub(crate) fn prune(record: &mut SegmentRecord) {
-    let SegmentRecord { recovery, members, former, floor, active, .. } = record;
-    recovery.holds_requests &= members.len() < usize::from(*floor);
-    recovery.absent.retain(|absent| former.iter().any(|other| other.replica == absent.replica));
-    recovery.unproven.retain(|unproven| {
-        let is_member = members.iter().any(|member| member.replica == unproven.replica);
-        // An absent replica takes part in no activation.
-        let is_absent = recovery.absent.iter().any(|absent| absent.replica == unproven.replica);
-        is_absent || is_member && active.is_none_or(|(epoch, _)| epoch <= unproven.epoch)
-    });
+/// The members of `before` to which the set may return after it has begun to recover from `keep` (INV-RETURN).
+pub(super) fn returnable(
+    state: &ClusterState,
+    before: &SegmentRecord,
+    keep: ReplicaId,
+) -> Vec<ReplicaId> {
+    if state.feature_level() < RELEASE_0_5 {
+        return Vec::new();
+    }
+    let intent = state.migrations.intent(before.segment);
+    let trusted = before.members.iter().filter(|m| intent.is_none_or(|intent| intent.trusts(m)));
+    trusted.map(|m| m.replica).filter(|&id| id != keep && before.is_current(id)).collect()
+}
+
+/// Retires the replicas that a return has discarded, if the set is now active at its floor.
+pub(super) fn retire_discarded(step: &mut Step<'_>, record: &mut SegmentRecord) {
+    for replica in record.take_discarded() {
+        give_up(step, record, replica, "the set has returned to its former members");
+    }
+}
+
+/// Ends the chance of a return for a `restored` record, because the set may have served requests that `known`, its
+/// newest known record, does not show. The set may also have returned already, so a survivor that is no longer a
+/// member is discarded with its learners.
+pub(super) fn after_restore(restored: &mut SegmentRecord, known: &SegmentRecord) {
+    if known.is_provisional() && restored.member(known.primary).is_none() {
+        restored.recovery.followers.push(known.primary);
+        restored.discard_followers();
+    }
+    restored.recovery.returnable.clear();
 }
 
 /// Marks the replicas on a restarted server that may have lost acknowledged writes: those that acknowledge writes from
@@ -77,7 +99,9 @@ pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverifi
     let exposed = records.filter(|record| is_unverified || record.durability == Durability::Flush);
     for record in exposed.cloned().collect::<Vec<_>>() {
         let is_trusted = |own: &&Member| {
-            record.member(own.replica).is_some() || record.recovery.absent(own.replica).is_some()
+            record.member(own.replica).is_some()
+                || record.recovery.absent(own.replica).is_some()
+                || record.recovery.returnable.contains(&own.replica)
         };
         let Some(member) = record.copy_on(server).filter(is_trusted) else { continue };
         let unproven = Unproven { replica: member.replica, epoch: record.epoch };
@@ -88,7 +112,7 @@ pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverifi
     }
 }
 
-/// The first of the reports in a heartbeat of `server` for which a comparison is waiting.
+/// The first of the reports in a heartbeat of `server` for which a recovery is waiting.
 pub(crate) fn news(
     state: &ClusterState,
     server: ServerId,
@@ -100,11 +124,15 @@ pub(crate) fn news(
 
 fn is_news(state: &ClusterState, server: ServerId, report: &LogReport) -> bool {
     let Some(record) = state.segment(report.segment) else { return false };
-    let absent = record.recovery.absent(report.replica);
+    let is_own = record.copy_on(server).is_some_and(|own| own.replica == report.replica);
+    if report.is_damaged {
+        return is_own && record.recovery.returnable.contains(&report.replica);
+    }
+    let absent = record.recovery.absent(report.replica).filter(|absent| !absent.discarded);
     absent.filter(|absent| absent.epoch == report.epoch && !absent.diverged).is_some_and(|absent| {
         match absent.surviving {
             None => record.primary_member().server == server,
-            Some(_) => record.copy_on(server).is_some_and(|own| own.replica == report.replica),
+            Some(_) => is_own,
         }
     })
 }
@@ -115,7 +143,9 @@ pub(super) fn report_logs(step: &mut Step<'_>, server: ServerId, reports: &[LogR
         let record = step.state.segment(report.segment);
         let Some(record) = record.filter(|_| is_news(step.state, server, report)) else { continue };
         let mut record = record.as_ref().clone();
-        if let Some((reason, detail)) = compare(&mut record.recovery.absent, report) {
+        if report.is_damaged {
+            record.recovery.returnable.retain(|&replica| replica != report.replica);
+        } else if let Some((reason, detail)) = compare(&mut record.recovery.absent, report) {
             let detail = format!("{} on {server}{detail}", report.replica);
             let note = Note { actor: "meta", reason, subject: report.segment.to_string(), detail };
             step.segment_event(EventKind::ReplicaCompared, note);
@@ -202,8 +232,14 @@ mod tests {
     fn report(world: &mut World, server: u64, last: u64, commit: u64) -> Outcome {
         let last = Sequence(last);
         let commit = Sequence(commit);
-        let report =
-            LogReport { segment: segment(0), replica: ABSENT, epoch: Epoch(2), last, commit };
+        let report = LogReport {
+            segment: segment(0),
+            replica: ABSENT,
+            epoch: Epoch(2),
+            last,
+            commit,
+            is_damaged: false,
+        };
         world.run(Command::ReportLogs { server: ServerId(server), reports: vec![report] })
     }
 

@@ -32,7 +32,7 @@ use tidewater_proto::{
 use super::{
     Step, erasure,
     events::Note,
-    keys, migration,
+    keys, migration, recovery,
     segments::{empty_record, segments_of},
     servers::run_of,
 };
@@ -297,12 +297,16 @@ impl Known<'_> {
         let whole = self.whole(&record);
         let mut active = None;
         if record.epoch < promised && !whole.is_empty() {
-            longest(&mut record, whole, self.lost());
+            let lost = self.lost(&record);
+            longest(&mut record, whole, lost);
         } else {
             active = record.active.filter(|_| record.is_forced());
             self.keep_present(&mut record);
         }
         self.adopt_others(&mut record);
+        if let Some(newest) = newest {
+            recovery::after_restore(&mut record, newest);
+        }
         let primary = record.members.iter().find(|m| m.replica == record.primary);
         let primary = *primary.or(record.members.first()).expect("a set has a member");
         let sets = [&mut record.members, &mut record.learners, &mut record.former];
@@ -335,20 +339,22 @@ impl Known<'_> {
         reported.chain(&self.backup).max_by_key(|record| (record.epoch, record.revision))
     }
 
-    /// Complete, non-retired replicas on registered servers.
+    /// Complete replicas that are neither retired nor discarded, on registered servers.
     fn whole(&self, record: &SegmentRecord) -> Vec<(Position, Member)> {
         let usable = self.copies.iter().filter(|row| {
             let retired = record.retired.iter().any(|replica| replica.replica == row.copy.replica);
             let whole = !row.copy.copying && !row.copy.lost;
-            whole && !retired && self.state.servers.contains(&row.server)
+            let is_discarded = record.recovery.is_discarded(row.copy.replica);
+            whole && !retired && !is_discarded && self.state.servers.contains(&row.server)
         });
         usable.map(|row| (row.copy.last, member(row))).collect()
     }
 
     /// The lost replica with the highest log position.
-    fn lost(&self) -> Option<(Position, Member)> {
+    fn lost(&self, record: &SegmentRecord) -> Option<(Position, Member)> {
         let known = |row: &&ReplicaRow| row.copy.lost && self.state.servers.contains(&row.server);
         let lost = self.copies.iter().filter(known);
+        let lost = lost.filter(|row| !record.recovery.is_discarded(row.copy.replica));
         lost.map(|row| (row.copy.last, member(row))).max_by_key(|&(last, _)| last)
     }
 

@@ -11,7 +11,7 @@ use tidewater_proto::{
     snapshot::SnapshotSet,
 };
 
-use super::{Step, events::Note, migration, servers::run_of, sets};
+use super::{Step, events::Note, migration, recovery, servers::run_of, sets, snapshot};
 use crate::state::{
     ClusterState,
     command::{Active, AddLearner, ChangeSet, CreateSegment, LearnerSource},
@@ -145,10 +145,17 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
     if matches!(args.change, SetChange::Force { .. }) {
         migration::cancel(step, args.segment.volume, "a segment was recovered by force");
     }
+    if let SetChange::Recover { keep } = args.change {
+        record.recovery.returnable = recovery::returnable(step.state, &before, keep);
+    }
     record.primary_run = run_of(step.state, record.primary_member().server);
     let detail = servers_of(&record);
     note(step, sets::kind(args.change), &record, &args.actor, &args.reason, detail);
     step.put_segment(record);
+    if matches!(args.change, SetChange::Return { .. }) {
+        // The report of a cut names no epoch, so a late one from the survivor would count (INV-RETURN).
+        snapshot::abort_cut_of(step, args.segment.volume);
+    }
     Ok(Applied::Done)
 }
 
@@ -202,6 +209,10 @@ pub(super) fn retire(
         // INV-MIG: a rollback may still need the replica.
         return Err(Rejected::conflict(format!("segment {segment} is migrating")));
     }
+    if record.recovery.is_discarded(replica) {
+        // It is retired when the set is active at its floor.
+        return Err(Rejected::WrongRole { replica });
+    }
     let copy = sets::take(&mut record.former, replica)
         .or_else(|_| sets::take(&mut record.learners, replica))?;
     give_up(step, &mut record, copy, reason);
@@ -219,7 +230,8 @@ pub(super) fn give_up(step: &mut Step<'_>, record: &mut SegmentRecord, copy: Mem
 /// Whether `report` comes from the current primary and advances the recorded activation.
 pub(crate) fn is_news(record: &SegmentRecord, server: ServerId, report: &Active) -> bool {
     let current = report.epoch == record.epoch && record.primary_member().server == server;
-    current && record.active.is_none_or(|acked| acked < (report.epoch, report.token))
+    let confirmed = (report.epoch, record.confirmed_token(report.token));
+    current && record.active.is_none_or(|acked| acked < confirmed)
 }
 
 pub(super) fn report_active(step: &mut Step<'_>, server: ServerId, reports: &[Active]) -> Applied {
@@ -235,7 +247,8 @@ pub(super) fn report_active(step: &mut Step<'_>, server: ServerId, reports: &[Ac
                 give_up(step, &mut record, copy, "another copy was kept by force");
             }
         }
-        record.active = Some((report.epoch, report.token));
+        record.active = Some((report.epoch, record.confirmed_token(report.token)));
+        recovery::retire_discarded(step, &mut record);
         // Activation contacts every member, so each has now created its replica.
         for member in &mut record.members {
             member.fresh = false;

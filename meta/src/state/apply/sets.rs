@@ -13,6 +13,7 @@
 //! | withdraw, handover | | | | | +1 |
 //! | replace | - primary | | + primary | | +1 |
 //! | recover | one member | | + the other members, as absent replicas | | +1 |
+//! | return | one or two returnable replicas | none | + the survivor and its learners, discarded | + learners never complete | +1 |
 //! | force | one replica | none | all others, until it is active | + learners never complete | +1 |
 
 use tidewater_proto::{
@@ -40,6 +41,7 @@ pub(super) fn kind(change: SetChange) -> EventKind {
         SetChange::Replace { .. } => EventKind::PrimaryReplaced,
         SetChange::Force { .. } => EventKind::SetForced,
         SetChange::Recover { .. } => EventKind::SetRecovering,
+        SetChange::Return { .. } => EventKind::SetReturned,
     }
 }
 
@@ -102,6 +104,9 @@ pub(super) fn change<S: Ord>(
             next.former.push(left);
         }
         SetChange::Recover { keep } => super::recovery::begin(&mut next, keep)?,
+        SetChange::Return { to, with } => {
+            next.return_to(to, with).map_err(|replica| Rejected::WrongRole { replica })?;
+        }
         SetChange::Force { keep, damaged } => {
             // Only the sole member may be salvaged, because another member may have the missing data.
             if damaged && next.members.iter().any(|m| m.replica != keep) {

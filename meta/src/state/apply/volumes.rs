@@ -298,6 +298,7 @@ pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Out
     for mut record in step.records_of(volume.id) {
         record.replicas = replicas;
         sets::adjust_floor(&mut record);
+        super::recovery::retire_discarded(step, &mut record);
         step.put_segment(record);
     }
     let detail = format!("from {} to {replicas} replicas", volume.replicas);

@@ -41,7 +41,7 @@ fn at_floor() -> SegmentRecord {
 }
 
 fn absent(replica: u64, epoch: u64) -> Absent {
-    Absent { replica: ReplicaId(replica), epoch: Epoch(epoch), surviving: None, diverged: false }
+    Absent::new(ReplicaId(replica), Epoch(epoch))
 }
 
 /// Member 1 has left out 2 in the current epoch, and 3 in an earlier recovery.

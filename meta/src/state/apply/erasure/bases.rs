@@ -49,6 +49,7 @@ pub(crate) fn may_begin(record: &SegmentRecord) -> bool {
         && coding.bases.len() < BASES_MAX
         && coding.building().is_none()
         && record.is_served()
+        && !record.is_provisional()
 }
 
 pub(super) fn apply(step: &mut Step<'_>, segment: SegmentId, change: &Change) -> Outcome {
@@ -110,6 +111,7 @@ impl<'a> Draft<'a> {
             }
             Change::Retire { base, epoch } => draft.retire(*base, *epoch)?,
             &Change::Encoded { id } => {
+                require(!record.is_provisional(), "the set may return to its former members")?;
                 let order = draft.record.coding.order.take();
                 require(order == Some(Order::Encode { id }), "the order has changed")?;
             }

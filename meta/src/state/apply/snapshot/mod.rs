@@ -209,7 +209,12 @@ fn put_cut(
 }
 
 fn finish(step: &mut Step<'_>, id: u64) -> Outcome {
-    if step.state.snapshots.cuts.get(&id).is_some_and(|cut| cut.hold_ms == 0) {
+    // A return could replace the log in which a provisional primary has found its marker (INV-RETURN).
+    let is_provisional = |&volume: &VolumeId| {
+        step.state.segments_of(volume, 0).any(|record| record.is_provisional())
+    };
+    let is_unfinished = |cut: &CutRow| cut.hold_ms == 0 || cut.volumes.iter().any(is_provisional);
+    if step.state.snapshots.cuts.get(&id).is_some_and(is_unfinished) {
         return Err(Rejected::NotReady);
     }
     let cut = step.state.snapshots.cuts.remove(&id).ok_or(Rejected::NotReady)?;

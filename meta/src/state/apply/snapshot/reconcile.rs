@@ -30,7 +30,7 @@ pub(in crate::state::apply) fn begin_restore(state: &mut ClusterState) {
 pub(super) fn run(step: &mut Step<'_>, reports: &[TableReport]) -> Applied {
     let mut applied = Applied::Unchanged;
     for report in reports {
-        let record = step.state.segment(report.segment);
+        let record = step.state.segment(report.segment).filter(|record| !record.is_provisional());
         if record.is_some_and(|r| r.revision == report.revision && r.snapshots.cut.is_none()) {
             take_snapshots(step, report);
             take_origin(step, report);
