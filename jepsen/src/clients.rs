@@ -78,7 +78,7 @@ impl Clients {
     }
 
     /// Applies `act` to the running client selected by `pick`, if any.
-    fn one<T>(
+    pub(crate) fn one<T>(
         &self,
         pick: u64,
         act: impl FnOnce(&mut Child) -> io::Result<T>,

@@ -30,7 +30,7 @@ enum Args {
 #[derive(Debug, clap::Args)]
 struct Matrix {
     /// Total duration of all runs
-    #[arg(long, default_value_t = 1920)]
+    #[arg(long, default_value_t = 2400)]
     seconds: u64,
     /// Seed of the first run, incremented for each later run. Default: random
     #[arg(long)]

@@ -280,7 +280,9 @@ fn start(
         chunkservers: chunkservers(spec.nemesis),
         shards: 1 + (spec.seed % SHARDS_MAX) as usize,
         segment_bytes: spec.workload.segment_bytes(),
-        repair_delay: if spec.nemesis == Nemesis::LastingDisks {
+        repair_delay: if spec.nemesis == Nemesis::LastingDisks
+            || spec.nemesis.has_lasting_host_faults()
+        {
             rest.repair_delay
         } else {
             REPAIR_DELAY

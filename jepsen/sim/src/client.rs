@@ -149,7 +149,10 @@ impl World {
         let done = match result {
             Ok(Some(reply)) => PartDone::Reply(reply),
             Ok(None) => PartDone::Hole,
-            Err(error) => PartDone::Failed(error.kind, error.outcome),
+            Err(error) => {
+                self.check_request_error(&error);
+                PartDone::Failed(error.kind, error.outcome)
+            }
         };
         self.check_direct_read(client, number, &done);
         let done = if self.cloned.enabled {

@@ -81,6 +81,8 @@ struct Faults {
     late: Vec<(Arc<dyn DiskFile>, u64, AlignedBuf)>,
     /// The file system has no space for growth or for filling holes.
     is_host_full: bool,
+    /// The file system is full, and even an overwrite needs new space.
+    refuses_overwrites: bool,
     /// Syncs are acknowledged and not done.
     lies: bool,
     /// Set on devices. After an error on one, every disk on this clock fails, so the process exits with its data
@@ -247,6 +249,9 @@ impl DiskFile for FaultyFile {
 
     fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError> {
         let len: usize = pieces.iter().map(|piece| piece.len()).sum();
+        if lock(&self.faults).refuses_overwrites {
+            return Err(DiskError::Full { path: self.name.clone().into() });
+        }
         let accepted = self.check_sickness(DiskOp::Write);
         if matches!(accepted, Err(DiskError::Abandoned)) {
             let mut data = AlignedBuf::zeroed(len);
@@ -377,6 +382,27 @@ impl Disks {
     pub(crate) fn set_host_full(&self, is_full: bool) {
         for disk in [&self.device, &self.lower] {
             lock(&disk.faults).is_host_full = is_full;
+        }
+    }
+
+    /// Fills copy-on-write file systems under the journal and the devices. The catalog keeps its space.
+    pub(crate) fn fill_copy_on_write(&self) {
+        for disk in [&self.journal, &self.device, &self.lower] {
+            let mut faults = lock(&disk.faults);
+            faults.is_host_full = true;
+            faults.refuses_overwrites = true;
+        }
+    }
+
+    pub(crate) fn refuse_overwrites(&self) -> bool {
+        lock(&self.journal.faults).refuses_overwrites
+    }
+
+    pub(crate) fn free_space(&self) {
+        for disk in [&self.journal, &self.device, &self.lower] {
+            let mut faults = lock(&disk.faults);
+            faults.is_host_full = false;
+            faults.refuses_overwrites = false;
         }
     }
 

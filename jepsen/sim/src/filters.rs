@@ -1,4 +1,4 @@
-//! Faults that act on TCP's packets rather than on frames: firewalls, which know who dialled, and packet loss.
+//! Faults that act on TCP's packets rather than on frames: firewalls, which know who dialled, packet loss and corruption.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,8 @@ const RETRANSMISSION: Micros = 200 * MS;
 const RETRANSMISSIONS_MAX: u32 = 5;
 /// A loss costs a timeout only at the end of a flight. Later packets reveal the other losses at once.
 const FLIGHT_BYTES: usize = 64 << 10;
+/// The payload of a full packet. Smaller packets are not corrupted.
+const PACKET_BYTES: usize = 1_448;
 
 /// What a firewall does to the connections that one site dials to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +34,8 @@ pub(crate) struct Filters {
     pub(crate) rules: BTreeMap<(Site, Site), Rule>,
     /// Packets lost per thousand, by source and destination.
     pub(crate) loss: BTreeMap<(Site, Site), u64>,
+    /// Full packets corrupted per thousand, by source and destination. Their TCP checksums stay valid.
+    pub(crate) corruption: BTreeMap<(Site, Site), u64>,
 }
 
 impl Filters {
@@ -41,6 +45,21 @@ impl Filters {
 
     pub(crate) fn is_lossy(&self, a: Site, b: Site) -> bool {
         self.loss.contains_key(&(a, b)) || self.loss.contains_key(&(b, a))
+    }
+
+    pub(crate) fn is_corrupting(&self, a: Site, b: Site) -> bool {
+        self.corruption.contains_key(&(a, b)) || self.corruption.contains_key(&(b, a))
+    }
+
+    /// Draws whether a message is corrupted.
+    pub(crate) fn corrupts(
+        &self,
+        way: (Site, Site),
+        bytes: impl FnOnce() -> usize,
+        random: &mut Random,
+    ) -> bool {
+        let Some(&rate) = self.corruption.get(&way) else { return false };
+        (0..bytes() / PACKET_BYTES).any(|_| random.chance(rate))
     }
 
     /// Draws whether a handshake loses a packet. TCP repeats a SYN only after a second, when every dialler has given up.

@@ -11,7 +11,7 @@
 //! | `random`, `queue`, `clock` | seeded random numbers, virtual time, drifting lease clocks |
 //! | `disk` | disks with fault injection |
 //! | `net` | connections, partitions, and lost, duplicated or delayed frames |
-//! | `filters` | firewalls and packet loss |
+//! | `filters` | firewalls, packet loss and corruption |
 //! | `bandwidth` | links of finite bandwidth |
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
 //! | `shards` | the production stores and shards, shared with `sharing` and `saturation` |
@@ -35,6 +35,7 @@
 //! | `saturation` | volumes that saturate the links of unequal servers, and the INV-LOAD checker |
 //! | `background` | saturated background budgets, and the INV-BACKGROUND checker |
 //! | `sick_disks` | devices that fail or hang for a while |
+//! | `starvation` | processes that lack CPU time |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -85,6 +86,7 @@ mod shards;
 mod sharing;
 mod sick_disks;
 mod snapshot;
+mod starvation;
 mod tiering;
 mod trace;
 mod world;

@@ -95,6 +95,8 @@ struct Ports {
     watches: BTreeMap<u32, mpsc::UnboundedSender<rpc::WatchReply>>,
     /// Whether sessions may read the servers' disks.
     shares_disks: bool,
+    /// The time that slow commits add to [`ATTEMPT_MAX`].
+    commit_time: Duration,
     /// The time that the lease clock of each client's process has failed to count.
     lost_time: BTreeMap<u32, Duration>,
 }
@@ -170,7 +172,8 @@ impl Host for Machine {
                 self.ports.borrow_mut().calls.insert(ask, sender);
                 let is_repeated = Instant::now() > began;
                 self.emit(Output::Call { ask, request: request.clone(), is_repeated });
-                let attempt_ends = Instant::now() + timeouts.per_try.min(ATTEMPT_MAX);
+                let longest = ATTEMPT_MAX + self.ports.borrow().commit_time;
+                let attempt_ends = Instant::now() + timeouts.per_try.min(longest);
                 if let Ok(Ok(answer)) = timeout_at(attempt_ends.min(deadline), answer).await {
                     return answer;
                 }
@@ -329,6 +332,11 @@ impl Machines {
     pub(crate) fn set_back_lease_clock(&self, client: u32, by: Micros) {
         *self.ports.borrow_mut().lost_time.entry(client).or_default() +=
             Duration::from_millis(by / MS);
+    }
+
+    /// Lets each attempt of a call wait for a commit of this duration too.
+    pub(crate) fn set_commit_time(&self, time: Micros) {
+        self.ports.borrow_mut().commit_time = Duration::from_micros(time);
     }
 
     /// Lets later sessions read the servers' disks.

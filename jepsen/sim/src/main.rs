@@ -65,11 +65,15 @@ struct Args {
     #[arg(long)]
     narrow_links: bool,
     /// Run one phase in which faults stay and progress is required, instead of rounds of faults that heal. They are
-    /// faults of the network, or with --sick-disks of a disk.
+    /// faults of the network, unless --sick-disks or --sick-hosts is given.
     #[arg(long, conflicts_with_all = [
         "hours", "minutes", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
     ])]
     lasting: bool,
+    /// With --lasting: slow syncs on meta nodes, starved processes, wrong clocks, a second failure during a recovery,
+    /// ENOSPC on overwrites and corrupt packets, alone and in pairs. I/O and attaches must resume after them.
+    #[arg(long, requires = "lasting", conflicts_with_all = ["sick_disks", "two_hosts"])]
+    sick_hosts: bool,
     /// Simulate two storage hosts and a witness, with a volume of two replicas.
     #[arg(long, conflicts_with_all = ["mutant", "erasure", "saturation", "clone", "full_disks"])]
     two_hosts: bool,
@@ -120,6 +124,9 @@ fn run_seed(plan: &RunPlan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Resu
     if args.sick_disks {
         world.sicken_disks();
     }
+    if args.sick_hosts {
+        world.sicken_hosts();
+    }
     if snapshots {
         world.take_snapshots();
     }
@@ -149,6 +156,7 @@ fn run_seed(plan: &RunPlan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Resu
     let failed = u64::from(outcome.is_err() || tally.undecided > 0);
     let why = outcome.err().map_or("undecided".to_owned(), |failure| failure.to_string());
     let sick = if args.sick_disks { " --sick-disks" } else { "" };
+    let sick = if args.sick_hosts { " --sick-hosts" } else { sick };
     let hosts = if args.two_hosts { " --two-hosts" } else { "" };
     let verdict = if failed == 0 {
         String::new()
@@ -171,11 +179,13 @@ fn run_seed(plan: &RunPlan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Resu
     let sum = Sum { hours, operations: tally.operations, faults: tally.faults, failed };
     if args.lasting {
         let stall = world.longest_stall();
-        stalls.lock().expect("no worker panics").add(stall);
+        stalls.lock().expect("no worker panics").add(&world);
         let stall =
             stall.map_or("no working majority".to_owned(), |stall| format!("stall {stall:.1?}"));
+        let resumed = world.time_to_resume().map(|time| format!(", resumed in {time:.1?}"));
+        let resumed = resumed.unwrap_or_default();
         println!(
-            "seed {}: {}: {stall}, {} recoveries{verdict}",
+            "seed {}: {}: {stall}{resumed}, {} recoveries{verdict}",
             plan.seed,
             world.lasting_faults(),
             world.recoveries()

@@ -123,6 +123,10 @@ pub(crate) struct Meta {
     pub(crate) term: u64,
     pub(crate) down_until: Micros,
     last_commit: Micros,
+    /// The duration of a slow sync, or 0.
+    sync_time: Micros,
+    /// When the commands of the last planning pass will have committed, if syncs are slow. The next pass waits for them.
+    planned_until: Micros,
     pub(crate) waiters: Vec<(Caller, Awaited)>,
     /// Segment records as seen by a lagging follower.
     lagging: BTreeMap<u32, Arc<SegmentRecord>>,
@@ -151,11 +155,18 @@ impl Meta {
             term: 1,
             down_until: 0,
             last_commit: 0,
+            sync_time: 0,
+            planned_until: 0,
             waiters: Vec::new(),
             lagging: BTreeMap::new(),
             watches: BTreeMap::new(),
             commits: 0,
         }
+    }
+
+    /// The most that slow syncs add to a commit: the rest of the sync in progress, and one more.
+    pub(crate) fn commit_time_max(&self) -> Micros {
+        2 * self.sync_time
     }
 
     pub(crate) fn records(&self) -> Vec<Arc<SegmentRecord>> {
@@ -174,6 +185,16 @@ impl World {
         self.queue.now() / MS
     }
 
+    /// The wall clock of `site`.
+    fn wall_ms(&self, site: Site) -> u64 {
+        self.ms().saturating_add_signed(self.lasting.wrong_clocks.get(&site).copied().unwrap_or(0))
+    }
+
+    pub(crate) fn set_sync_time(&mut self, sync_time: Micros) {
+        self.meta.sync_time = sync_time;
+        self.machines.set_commit_time(self.meta.commit_time_max());
+    }
+
     /// Sends a request to the metadata cluster, unless the network drops it.
     pub(crate) fn call(&mut self, from: Site, call: Call) {
         if self.net.is_cut(from, Site::Meta) || self.random.chance(self.net.frame_faults.lost) {
@@ -181,7 +202,8 @@ impl World {
         }
         let way = self.net.delay(from, &mut self.random)
             + self.net.filters.retransmissions((from, Site::Meta), || 0, &mut self.random);
-        self.queue.put(way, Event::Call(call));
+        let at = self.starvation.queue_call(self.queue.now() + way);
+        self.queue.put_at(at, Event::Call(call));
     }
 
     /// Handles a request that has reached the metadata cluster.
@@ -276,7 +298,12 @@ impl World {
 
     pub(crate) fn propose(&mut self, command: Command, then: Then) {
         let took = self.random.within(COMMIT);
-        let at = (self.queue.now() + took).max(self.meta.last_commit);
+        // Commands that arrive during one sync share the next.
+        let synced = match self.meta.sync_time {
+            0 => self.queue.now(),
+            sync => self.queue.now().next_multiple_of(sync) + sync,
+        };
+        let at = (synced + took).max(self.meta.last_commit);
         self.meta.last_commit = at;
         let term = self.meta.term;
         self.queue.put_at(at, Event::Commit { term, command, then });
@@ -290,7 +317,8 @@ impl World {
             return;
         }
         let now = self.ms();
-        let outcome = self.meta.core.apply(now, command);
+        let wall_ms = self.wall_ms(Site::Meta);
+        let outcome = self.meta.core.apply(wall_ms, command);
         self.meta.commits += 1;
         self.trace.line(self.queue.now(), || format!("commit {command:?}: {outcome:?}"));
         if outcome.is_ok() && !self.erasure.purged {
@@ -400,7 +428,7 @@ impl World {
     pub(crate) fn plan(&mut self) {
         self.queue.put(PLAN, Event::Plan);
         self.check_repaired();
-        if self.meta.down_until > self.queue.now() {
+        if self.meta.down_until.max(self.meta.planned_until) > self.queue.now() {
             return;
         }
         let now = self.ms();
@@ -412,6 +440,9 @@ impl World {
         }
         for command in commands {
             self.propose(command, Then::Nothing);
+            if self.meta.sync_time > 0 {
+                self.meta.planned_until = self.meta.last_commit + 1;
+            }
         }
     }
 

@@ -372,7 +372,7 @@ impl World {
             server.slow_disk = 0;
             server.pause(0);
             server.leave(false);
-            server.disks().set_host_full(false);
+            server.disks().free_space();
             server.disks().cancel_faults();
             if server.damaged {
                 self.replace_disks(id);

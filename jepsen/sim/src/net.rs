@@ -290,14 +290,15 @@ impl World {
             Some(Mutant::SkippedTail) => shorten_answer(frame),
             _ => frame,
         };
-        let damaged = self.random.chance(frame_faults.damaged);
+        let way = ends(key, forward);
+        let damaged = self.random.chance(frame_faults.damaged)
+            || self.net.filters.corrupts(way, || size(&frame), &mut self.random);
         let frame = if damaged { damage(frame, self.random.bits()) } else { frame };
         if self.random.chance(frame_faults.doubled) {
             let later = self.random.within(MS..100 * MS);
             let frame = frame.clone();
             self.queue.put(later, Event::Frame { key, generation, forward, frame });
         }
-        let way = ends(key, forward);
         let mut at = self.queue.now() + self.net.delay(way.0, &mut self.random);
         at += self.net.filters.retransmissions(way, || size(&frame), &mut self.random);
         if self.random.chance(frame_faults.late) {

@@ -18,7 +18,27 @@ pub(crate) struct Recoveries {
     records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
     /// The highest sequence that a server has acknowledged.
     acknowledged: BTreeMap<SegmentId, Sequence>,
+    /// The members that each recovering set has left out, unless they have since been learners.
+    former: BTreeMap<SegmentId, Vec<ServerId>>,
     begun: u64,
+}
+
+impl Recoveries {
+    /// The servers to which `segment` can return if its survivor fails, because they have every acknowledged write.
+    pub(crate) fn intact_former_members(&self, segment: SegmentId) -> Vec<ServerId> {
+        self.former.get(&segment).cloned().unwrap_or_default()
+    }
+
+    fn track_former_members(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
+        let former = self.former.entry(after.segment).or_default();
+        if !after.is_recovering() {
+            former.clear();
+        } else if !before.is_recovering() {
+            let left_out = before.members.iter().filter(|m| after.member(m.replica).is_none());
+            *former = left_out.filter(|m| before.is_current(m.replica)).map(|m| m.server).collect();
+        }
+        former.retain(|&server| after.learners.iter().all(|learner| learner.server != server));
+    }
 }
 
 impl World {
@@ -63,6 +83,7 @@ impl World {
             if after.recovery.absent.iter().any(|absent| absent.diverged) {
                 self.fail(format!("INV-ACK: a recovery has lost committed entries: {after:?}"));
             }
+            self.recoveries.track_former_members(&before, &after);
             self.check_evictions(&before, &after);
         }
     }

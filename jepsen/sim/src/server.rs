@@ -300,7 +300,7 @@ impl World {
             Err(error) => {
                 let damaged = server.damaged;
                 self.trace.line(self.queue.now(), || format!("{id} does not start: {error}"));
-                if server.watch.until.is_some() {
+                if server.watch.until.is_some() || server.disks.refuse_overwrites() {
                     self.queue.put(SECOND, Event::Start(id));
                 } else if damaged {
                     self.replace_disks(id);

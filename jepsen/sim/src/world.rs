@@ -37,6 +37,7 @@ use crate::{
     server::Server,
     settings::Settings,
     snapshot::{self, Snapshots},
+    starvation::{self, Starvation},
     trace::{self, Trace},
 };
 
@@ -86,6 +87,7 @@ pub(crate) enum Event {
     Links(links::Step),
     Probes { server: ServerId, life: u64, step: probes::Step },
     Canary(u32),
+    Starvation(starvation::Step),
     Ends(Ending),
     CheckLogs,
 }
@@ -117,6 +119,7 @@ pub struct World {
     pub(crate) direct: DirectReads,
     pub(crate) links: Links,
     pub(crate) lasting: Lasting,
+    pub(crate) starvation: Starvation,
     pub(crate) recoveries: Recoveries,
     pub(crate) erasure: Erasure,
     pub(crate) clients: Vec<Client>,
@@ -245,6 +248,7 @@ impl World {
             direct: DirectReads::default(),
             links: Links::default(),
             lasting: Lasting::default(),
+            starvation: Starvation::default(),
             recoveries: Recoveries::default(),
             erasure: Erasure::default(),
             clients,
@@ -338,6 +342,10 @@ impl World {
                 self.queue.advance(self.machines.now());
                 self.take_output(client, output);
             } else if let Some(event) = self.queue.take(until) {
+                if let Some(resumed) = self.starvation.defers(&event, self.queue.now()) {
+                    self.queue.put_at(resumed, event);
+                    continue;
+                }
                 self.tally.events += 1;
                 if self.trace.keeps() {
                     self.trace_event(&event);
@@ -411,6 +419,7 @@ impl World {
             Event::Links(step) => self.links_step(step),
             Event::Probes { server, life, step } => self.probes_step(server, life, step),
             Event::Canary(segment) => self.canary_writes(segment),
+            Event::Starvation(step) => self.starvation_step(step),
             Event::Kill(id) => self.kill(id),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => {

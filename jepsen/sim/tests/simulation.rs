@@ -87,7 +87,7 @@ fn must_pass_with_lasting_faults(seed: u64, stalls: &mut Stalls) -> u64 {
     let tally =
         outcome.unwrap_or_else(|e| panic!("{faults}: {e}\nagain: {}", plan.lasting_command()));
     assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
-    stalls.add(world.longest_stall());
+    stalls.add(&world);
     world.recoveries()
 }
 
@@ -178,6 +178,53 @@ fn fresh_seeds_are_served_while_disk_faults_last() {
     for seed in first..first + 50 {
         must_pass_with_lasting_disk_faults(seed);
     }
+}
+
+/// Adds the seed's times to `stalls`, and returns its faults.
+fn must_pass_with_sick_hosts(seed: u64, stalls: &mut Stalls) -> String {
+    let mut world = World::with_lasting_faults(seed, None, false);
+    world.sicken_hosts();
+    let outcome = run_world(&mut world, Duration::ZERO);
+    let faults = world.lasting_faults();
+    let tally = outcome
+        .unwrap_or_else(|e| panic!("{faults}: {e}\nagain: --seed {seed} --lasting --sick-hosts"));
+    assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+    stalls.add(&world);
+    faults
+}
+
+#[test]
+fn the_volume_is_served_while_hosts_are_sick_and_attached_afterwards() {
+    let mut untried = vec![
+        "SlowSyncs",
+        "Starved(Meta",
+        "Starved(Server",
+        "Starved(Client",
+        "ClockJumps",
+        "SecondFailure",
+        "OverwritesFail",
+        "Corrupts",
+    ];
+    let mut stalls = Stalls::default();
+    for seed in 1..=200 {
+        let faults = must_pass_with_sick_hosts(seed, &mut stalls);
+        untried.retain(|kind| !faults.contains(kind));
+        if untried.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed has drawn {untried:?}");
+}
+
+#[test]
+#[ignore = "a long search; `make jepsen` runs it"]
+fn fresh_seeds_are_served_while_hosts_are_sick() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
+    let mut stalls = Stalls::default();
+    for seed in first..first + 200 {
+        must_pass_with_sick_hosts(seed, &mut stalls);
+    }
+    println!("{stalls}");
 }
 
 #[test]

@@ -16,7 +16,7 @@
 //! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
 //! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
 //! | [`reported`] | health names the volume and the server of a request that has waited for 10 s |
-//! | `resumed` | I/O resumes within 15 s of a lasting network fault, and then stays steady |
+//! | `resumed` | I/O resumes within 15 s of the start and the end of a lasting fault, and attaches within 15 s of its end |
 //! | `steady` | INV-LOAD: load alone changes no replica set |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!

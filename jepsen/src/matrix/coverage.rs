@@ -43,7 +43,7 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
 }
 
 /// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links`, `sick-disks`,
-/// `lasting`, `lasting-disks` and `two-hosts` take too long to have a minimum.
+/// `sick-hosts`, `two-hosts` and the lasting nemeses take too long to have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
     let runs = RUNS.iter().filter(|(_, nemesis, _)| {
         !matches!(
@@ -52,6 +52,9 @@ fn kinds() -> BTreeSet<&'static str> {
                 | Nemesis::SickDisks
                 | Nemesis::Lasting
                 | Nemesis::LastingDisks
+                | Nemesis::SickHosts
+                | Nemesis::LastingHosts
+                | Nemesis::LastingPairs
                 | Nemesis::TwoHosts
         )
     });
@@ -70,8 +73,10 @@ pub(super) fn extra_run(sum: &Tally, decisions: DecisionsOf, number: usize) -> O
 /// The run with the highest share of faults of this kind.
 fn densest(kind: &str) -> Option<Remedy> {
     let profiles = Nemesis::value_variants().iter().copied();
-    let usable = profiles
-        .filter(|n| !matches!(n, Nemesis::LyingDisks | Nemesis::LongPauses | Nemesis::DirectReads));
+    let usable = profiles.filter(|n| {
+        !matches!(n, Nemesis::LyingDisks | Nemesis::LongPauses | Nemesis::DirectReads)
+            && !n.has_lasting_host_faults()
+    });
     // Only this workload's reads reliably reach the disk, and only a gateway can be cut off from half of the servers.
     let runs =
         usable.map(|n| (if n.needs_disks() { Workload::Reshape } else { Workload::Gateway }, n));

@@ -37,8 +37,10 @@ const OUTPUT_FILE: &str = "said.txt";
 /// File in the top directory that holds the overall summary.
 const RESULTS_FILE: &str = "results.txt";
 
-/// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 28] = [
+/// The sum of the parts in [`RUNS`].
+const PARTS: u32 = 1250;
+/// Each run with its part of the time.
+const RUNS: [(Workload, Nemesis, u32); 31] = [
     (Workload::Registers, Nemesis::Everything, 40),
     (Workload::Shared, Nemesis::Everything, 35),
     (Workload::Sectors, Nemesis::Everything, 40),
@@ -67,6 +69,9 @@ const RUNS: [(Workload, Nemesis, u32); 28] = [
     (Workload::Gateway, Nemesis::Lasting, 55),
     (Workload::Reshape, Nemesis::LastingDisks, 45),
     (Workload::Gateway, Nemesis::TwoHosts, 20),
+    (Workload::Shared, Nemesis::SickHosts, 30),
+    (Workload::Takeover, Nemesis::LastingHosts, 140),
+    (Workload::Gateway, Nemesis::LastingPairs, 80),
 ];
 
 /// The standard runs.
@@ -104,7 +109,7 @@ pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
     let extra_runs_max = spec.length.div_duration_f64(EXTRA_RUN_LENGTH) as usize;
     for number in 0..RUNS.len() + extra_runs_max {
         let (workload, nemesis, length) = match RUNS.get(number) {
-            Some(&(workload, nemesis, part)) => (workload, nemesis, spec.length * part / 1000),
+            Some(&(workload, nemesis, part)) => (workload, nemesis, spec.length * part / PARTS),
             None => {
                 match extra_run(&sum, decisions, number).or_else(|| repeated_run(&sum, &effects)) {
                     Some((workload, nemesis)) => (workload, nemesis, EXTRA_RUN_LENGTH),
@@ -256,6 +261,6 @@ mod tests {
                 |run: &(Workload, Nemesis, u32)| (run.0, run.1) == (*workload, Nemesis::Everything);
             assert!(RUNS.iter().any(meets), "{workload:?}");
         }
-        assert_eq!(RUNS.iter().map(|(_, _, part)| part).sum::<u32>(), 1000);
+        assert_eq!(RUNS.iter().map(|(_, _, part)| part).sum::<u32>(), PARTS);
     }
 }

@@ -46,6 +46,12 @@ pub enum Harm {
     Duplicate(u8),
     /// Reorders this percentage of the target's packets.
     Reorder(u8),
+    /// Flips a bit in this percentage of the target's large packets, and keeps their TCP checksums valid.
+    Corrupt(u8),
+    /// Leaves the target a twentieth of the time in which to run.
+    Starve,
+    /// Kills all chunkservers but the target, kills the target once a set recovers from it, and restarts the others.
+    SecondFailure,
     /// Shifts the target's wall clock by this many seconds.
     Jump(i32),
     /// Runs the target's wall clock at this rate, in thousandths of real time.
@@ -103,6 +109,10 @@ pub enum DiskHarm {
     DeviceWriteError,
     /// Another program fills the file system: files can be overwritten, but cannot grow.
     HostFull,
+    /// The same on a copy-on-write file system, where overwrites fail too.
+    CopyOnWriteFull,
+    /// Each sync takes this many milliseconds. Half of these faults also restart the meta leader.
+    SlowSyncs(u32),
     /// Like [`Slow`](Self::Slow), for so long that I/O must resume meanwhile.
     LastingSlow,
     /// The first device answers neither reads nor writes, for as long.
@@ -118,6 +128,8 @@ pub enum On {
     Chunkserver,
     /// One of the meta nodes.
     Meta,
+    /// All meta nodes at once.
+    Metas,
     /// The meta node that leads at that time.
     Leader,
     /// One of the gateways.
@@ -148,7 +160,7 @@ const WRONG_READS: u32 = 10;
 const WRONG_WRITES: u32 = 10;
 
 /// Names of the fault kinds. A fault's description starts with its name.
-pub(crate) const KINDS: [&str; 51] = [
+pub(crate) const KINDS: [&str; 56] = [
     "kill",
     "pause",
     "cut in two",
@@ -191,6 +203,11 @@ pub(crate) const KINDS: [&str; 51] = [
     "hung device reads",
     "failing device writes",
     "full host disk",
+    "corrupt packets",
+    "starve",
+    "second failure",
+    "full copy-on-write disk",
+    "slow syncs",
     "lasting closed ports",
     "lasting blocked dialling",
     "lasting cut link",
@@ -264,7 +281,7 @@ impl Harm {
             | Self::Deaf
             | Self::Mute => Some(Self::Stall),
             Self::Loss(_) => Some(Self::Reset),
-            Self::Duplicate(_) | Self::Reorder(_) | Self::Lasting(_) => None,
+            Self::Duplicate(_) | Self::Reorder(_) | Self::Corrupt(_) | Self::Lasting(_) => None,
             other => (!other.is_on_links()).then_some(other),
         }
     }
@@ -279,6 +296,7 @@ impl Harm {
             }
             Self::Duplicate(duplicate_percent) => Some(Wire { duplicate_percent, ..wire }),
             Self::Reorder(reorder_percent) => Some(Wire { reorder_percent, ..wire }),
+            Self::Corrupt(corrupt_percent) => Some(Wire { corrupt_percent, ..wire }),
             _ => None,
         }
     }
@@ -302,7 +320,15 @@ impl Harm {
         match self {
             Self::PowerCut(_) | Self::NewDisk | Self::Restart => true,
             Self::Rot(class) => class != Class::Slots,
-            Self::Disk(harm) => !matches!(harm, DiskHarm::Slow | DiskHarm::Hung) && !harm.lasts(),
+            Self::Disk(harm) => {
+                !matches!(
+                    harm,
+                    DiskHarm::Slow
+                        | DiskHarm::SlowSyncs(_)
+                        | DiskHarm::CopyOnWriteFull
+                        | DiskHarm::Hung
+                ) && !harm.lasts()
+            }
             _ => false,
         }
     }
@@ -333,6 +359,7 @@ impl Harm {
             | Self::NewDisk
             | Self::Drain
             | Self::Restart
+            | Self::SecondFailure
             | Self::Lasting(_)
             | Self::Disk(
                 DiskHarm::DeviceReadError(_)
@@ -374,6 +401,10 @@ impl DiskHarm {
             Self::DeviceReadHung(device) => vec![all(Access::ReadDevice(device), Effect::Hang)],
             Self::DeviceWriteError => vec![Rule { one_in: 1, ..some(Class::Slots, eio) }],
             Self::HostFull => vec![all(Access::Grow, full)],
+            Self::CopyOnWriteFull => vec![all(Access::Grow, full), all(Access::Overwrite, full)],
+            Self::SlowSyncs(ms) => {
+                vec![all(Access::Sync, Effect::Delay(Duration::from_millis(ms.into())))]
+            }
             Self::Lost(class) => vec![some(class, Effect::Lose)],
             Self::Torn(class) => vec![some(class, Effect::Tear)],
             Self::Misdirected(class) => vec![some(class, Effect::Misdirect)],
@@ -400,6 +431,8 @@ impl DiskHarm {
                 | Self::DeviceReadHung(_)
                 | Self::DeviceWriteError
                 | Self::HostFull
+                | Self::CopyOnWriteFull
+                | Self::SlowSyncs(_)
         ) && !self.lasts()
     }
 
@@ -430,6 +463,9 @@ impl fmt::Display for Harm {
             Self::Delay(ms) => write!(f, "delay packets, {ms} ms, at"),
             Self::Duplicate(percent) => write!(f, "duplicate packets, {percent}%, at"),
             Self::Reorder(percent) => write!(f, "reorder packets, {percent}%, at"),
+            Self::Corrupt(percent) => write!(f, "corrupt packets, {percent}%, at"),
+            Self::Starve => f.write_str("starve"),
+            Self::SecondFailure => f.write_str("second failure in a recovery from the first of"),
             Self::Jump(seconds) => write!(f, "jump the clock by {seconds} s at"),
             Self::Skew(rate) => write!(f, "skew the clock to {rate} per mille at"),
             Self::PowerCut(Keep::None) => f.write_str("power cut, nothing kept,"),
@@ -460,6 +496,8 @@ impl fmt::Display for DiskHarm {
             Self::DeviceReadHung(device) => write!(f, "hung device reads on d{device} at"),
             Self::DeviceWriteError => f.write_str("failing device writes at"),
             Self::HostFull => f.write_str("full host disk at"),
+            Self::CopyOnWriteFull => f.write_str("full copy-on-write disk at"),
+            Self::SlowSyncs(ms) => write!(f, "slow syncs, {ms} ms, at"),
             Self::Slow => f.write_str("slow disk at"),
             Self::Hung => f.write_str("hung disk at"),
             Self::LastingSlow => f.write_str("lasting slow disk at"),

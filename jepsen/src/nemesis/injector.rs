@@ -21,6 +21,7 @@ use super::{
     partition::partition,
     plan::Fault,
     processes::is_suspended,
+    starvation::Starvation,
 };
 use crate::{
     clients::Clients,
@@ -72,6 +73,7 @@ struct Active {
     rules: Vec<(Daemon, RuleId)>,
     /// Process id of the paused client.
     client: Option<u32>,
+    starvation: Option<Starvation>,
     /// The hit count or, for a cumulative counter, its value before the fault.
     hits: u64,
     /// Deadline at which the fault ends even without a hit.
@@ -217,7 +219,7 @@ impl<'c, 'a> Injector<'c, 'a> {
     fn begin(&mut self, fault: Fault) -> Result<Option<Active>, InjectError> {
         let term = self.term();
         let Some(mut daemons) = self.victims(fault) else { return Ok(None) };
-        if fault.harm.is_on_links() {
+        if fault.harm.is_on_links() || fault.harm == Harm::SecondFailure {
             daemons.extend(self.far_ends(fault, &daemons));
         }
         let names: Vec<_> = daemons.iter().map(ToString::to_string).collect();
@@ -232,22 +234,33 @@ impl<'c, 'a> Injector<'c, 'a> {
         let text = format!("{} {whom}", fault.harm);
         let in_flight = self.recorder.in_flight();
         let role = if fault.on == On::Leader { " (meta leader)" } else { "" };
-        self.recorder.nemesis(Op::Fault, format!("{text}{role}; {in_flight} in flight"));
+        let lasts = if fault.is_lasting { lasting::LASTING } else { "" };
+        self.recorder.nemesis(Op::Fault, format!("{text}{role}; {in_flight} in flight{lasts}"));
         self.harmed.extend(&daemons);
         // Restarts caused by earlier faults do not indicate a broken disk.
         self.starts.retain(|daemon, _| !daemons.contains(daemon));
-        let (rules, client, hits) = Default::default();
+        let (rules, client, starvation, hits) = Default::default();
         let until = Instant::now() + fault.lasts + HIT_TIMEOUT;
         let is_pause = fault.harm == Harm::Disk(DiskHarm::LastingPause);
         let steady_from = is_pause.then(|| lasting::last_revision(self.cluster)).transpose()?;
-        let mut active =
-            Active { fault, daemons, text, term, steady_from, rules, client, hits, until };
+        let mut active = Active {
+            fault,
+            daemons,
+            text,
+            term,
+            steady_from,
+            rules,
+            client,
+            starvation,
+            hits,
+            until,
+        };
         self.harm(&mut active)?;
         Ok(Some(active))
     }
 
     fn harm(&mut self, active: &mut Active) -> Result<(), InjectError> {
-        let Active { fault, daemons, rules, client, hits, .. } = active;
+        let Active { fault, daemons, rules, client, starvation, hits, .. } = active;
         if fault.harm.leaves_damage() {
             self.damaged.extend(daemons.iter());
         }
@@ -267,10 +280,15 @@ impl<'c, 'a> Injector<'c, 'a> {
                 daemons.iter().try_for_each(|daemon| self.cluster.pause(*daemon))?;
                 self.record_paused(daemons, true);
             }
+            (Harm::Starve, _) => *starvation = self.starve(fault, daemons)?,
+            (Harm::SecondFailure, _) => *hits = self.fail_twice(daemons[0], &daemons[1..])?,
             (Harm::PowerCut(keep), _) => *hits = self.cut_power(daemons, keep)?,
             (Harm::Disk(harm), _) => {
                 for (daemon, disk) in self.disks_of(daemons) {
                     rules.extend(harm.rules().into_iter().map(|rule| (daemon, disk.add(rule))));
+                }
+                if matches!(harm, DiskHarm::SlowSyncs(_)) && fault.pick.is_multiple_of(2) {
+                    self.restart_leader()?;
                 }
                 // A running meta node has its data in memory, so only a start reads its disk.
                 if harm == DiskHarm::ReadError && fault.on == On::Meta {
@@ -321,7 +339,7 @@ impl<'c, 'a> Injector<'c, 'a> {
         if let Some(revision) = active.steady_from {
             lasting::record_rebuilds(self.cluster, self.recorder, revision)?;
         }
-        let Active { fault, daemons, text, term, rules, client, mut hits, .. } = active;
+        let Active { fault, daemons, text, term, rules, client, starvation, mut hits, .. } = active;
         self.harmed.retain(|daemon| !daemons.contains(daemon));
         // A client fault may end while a cluster-wide fault is still active.
         self.is_total &= !fault.is_total();
@@ -348,11 +366,13 @@ impl<'c, 'a> Injector<'c, 'a> {
                     daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
                 }
             }
+            (Harm::Starve, _) => hits = starvation.map_or(0, |mut starvation| starvation.end()),
+            (Harm::SecondFailure, _) => self.launch(daemons[0])?,
             (Harm::Disk(harm), _) => {
                 let lift =
                     |(daemon, rule)| self.layers.disks?.of(daemon).map(|disk| disk.lift(rule));
                 hits = rules.into_iter().filter_map(lift).sum();
-                if harm == DiskHarm::HostFull {
+                if matches!(harm, DiskHarm::HostFull | DiskHarm::CopyOnWriteFull) {
                     self.cluster.check_alive()?;
                 }
                 if harm.breaks() {

@@ -12,8 +12,8 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The start of the description of every lasting fault.
-pub(crate) const LASTING: &str = "lasting";
+/// The end of the description of every lasting fault.
+pub(crate) const LASTING: &str = "; lasting";
 const LOSS_PERCENT: u8 = 20;
 
 /// How a host's network is broken.
@@ -129,6 +129,6 @@ impl fmt::Display for HostFault {
             Self::LargePackets => "loss of large packets",
             Self::Loss => "packet loss",
         };
-        write!(f, "{LASTING} {what} at")
+        write!(f, "lasting {what} at")
     }
 }

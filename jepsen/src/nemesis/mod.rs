@@ -20,6 +20,7 @@ mod planner;
 mod processes;
 mod profiles;
 mod saturation;
+mod sick_hosts;
 mod starvation;
 mod tier_moves;
 mod victims;

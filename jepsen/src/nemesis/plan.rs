@@ -26,6 +26,8 @@ const LASTING_MS: std::ops::Range<u64> = 25_000..26_000;
 const SHORTER: u32 = 3;
 /// Quiet period between faults.
 const QUIET_MS: std::ops::Range<u64> = 300..1500;
+/// Quiet period after a lasting fault of a sick host: 15 s in which I/O and attaches must resume, and a margin.
+const RESUMING_MS: std::ops::Range<u64> = 20_000..21_000;
 /// A fault scheduled `t` after the run's nominal end is delayed by a further `t / OVERTIME_DIVISOR`.
 const OVERTIME_DIVISOR: u32 = 2;
 
@@ -42,6 +44,8 @@ pub struct Fault {
     pub on: On,
     /// Random number that selects among the possible targets.
     pub pick: u64,
+    /// Whether the cluster must serve I/O before the fault ends.
+    pub is_lasting: bool,
 }
 
 impl Fault {
@@ -54,17 +58,22 @@ impl Fault {
 /// The faults of a run of about this length, one list for each lane. At least one in each.
 pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<Vec<Fault>> {
     let menus = nemesis.within(reach).into_iter();
-    let last = match nemesis {
+    let last_ms = match nemesis {
         // The sick disks' faults take effect at once, which shortens them.
         Nemesis::LongPauses | Nemesis::SickDisks => LONG_MS,
         // Some links heal before a host has won, and some after.
         Nemesis::TwoHosts => LAST_MS.start..SICK_MS.end,
         Nemesis::Links => SICK_MS,
-        Nemesis::Lasting | Nemesis::LastingDisks => LASTING_MS,
+        Nemesis::Lasting
+        | Nemesis::LastingDisks
+        | Nemesis::LastingHosts
+        | Nemesis::LastingPairs => LASTING_MS,
         _ => LAST_MS,
     };
-    let plan =
-        |(lane, menu): (u64, Vec<_>)| plan_lane(&menu, seed ^ (lane << 56), last.clone(), length);
+    let quiet_ms = if nemesis.has_lasting_host_faults() { RESUMING_MS } else { QUIET_MS };
+    let plan = |(lane, menu): (u64, Vec<_>)| {
+        plan_lane(&menu, seed ^ (lane << 56), &last_ms, &quiet_ms, length)
+    };
     (0..).zip(menus).map(plan).collect()
 }
 
@@ -84,7 +93,8 @@ pub(crate) fn thin_out_after(length: Duration, lanes: &mut [Vec<Fault>]) {
 fn plan_lane(
     menu: &[(Harm, On)],
     seed: u64,
-    last_ms: std::ops::Range<u64>,
+    last_ms: &std::ops::Range<u64>,
+    quiet_ms: &std::ops::Range<u64>,
     length: Duration,
 ) -> Vec<Fault> {
     let mut random = StdRng::seed_from_u64(seed);
@@ -112,8 +122,8 @@ fn plan_lane(
         if at > length && !faults.is_empty() {
             return faults;
         }
-        faults.push(Fault { after, lasts, harm, on, pick });
-        quiet = QUIET_MS;
+        faults.push(Fault { after, lasts, harm, on, pick, is_lasting: *last_ms == LASTING_MS });
+        quiet = quiet_ms.clone();
     }
 }
 

@@ -103,6 +103,13 @@ pub enum Nemesis {
     Lasting,
     /// A disk that stays slow, paused or dead, and blocks an unreplicated volume; other I/O must resume meanwhile
     LastingDisks,
+    /// Brief faults in pairs: slow syncs on all meta nodes, starved processes, a clock that jumps by 200 days, a second
+    /// failure during a recovery, ENOSPC on overwrites, and corrupt packets
+    SickHosts,
+    /// Those faults for 25 s each, one at a time; I/O must resume meanwhile, and attaches afterwards
+    LastingHosts,
+    /// Like lasting-hosts, with two faults at a time
+    LastingPairs,
     /// Two hosts and a witness: any machine fails or is cut off, and the link between the hosts breaks
     TwoHosts,
     /// Pauses, kills, corruption and migrations, while exclusive holders mostly read, directly from the disks
@@ -220,6 +227,26 @@ const LASTING_DISKS: Menu = &[
     (Harm::Disk(DiskHarm::LastingSlow), On::Chunkserver),
     (Harm::Disk(DiskHarm::LastingPause), On::Chunkserver),
     (Harm::Disk(DiskHarm::LastingFailure), On::Chunkserver),
+];
+/// 200 days. The further hour makes the jump visible in a time of day.
+const FAR_JUMP_S: i32 = (200 * 24 + 1) * 3600;
+/// Faults that cost replicas. Two of them at once could leave a segment without a server.
+const SICK_CHUNKSERVERS: Menu = &[
+    (Harm::Starve, On::Chunkserver),
+    (Harm::SecondFailure, On::Chunkserver),
+    (Harm::Disk(DiskHarm::CopyOnWriteFull), On::Chunkserver),
+    (Harm::Corrupt(10), On::Chunkserver),
+];
+/// The faults that are paired with those.
+const OTHER_SICK_HOSTS: Menu = &[
+    (Harm::Disk(DiskHarm::SlowSyncs(450)), On::Metas),
+    (Harm::Disk(DiskHarm::SlowSyncs(2_000)), On::Metas),
+    (Harm::Starve, On::Leader),
+    (Harm::Starve, On::Gateway),
+    (Harm::Starve, On::Client),
+    (Harm::Jump(FAR_JUMP_S), On::Leader),
+    (Harm::Jump(FAR_JUMP_S), On::Chunkserver),
+    (Harm::Jump(-FAR_JUMP_S), On::Server),
 ];
 /// A rack stands for a host. A bridge by the witness is a broken link between the hosts.
 const TWO_HOSTS: Menu = &[
@@ -346,12 +373,16 @@ const LIGHT: Menu = &[
 
 impl Nemesis {
     /// The faults to draw from, one list per concurrent lane.
-    fn menus(self) -> Vec<Menu> {
+    fn menus(self) -> Vec<Vec<(Harm, On)>> {
         use Harm::{Deaf, Disk, Halves, Isolate, Kill, Loss, Pause, Rot, Slow};
         use On::{All, Chunkserver, Client, Gateway, Leader, Meta, Server};
         let menu: Menu = match self {
             Self::None => return Vec::new(),
-            Self::Everything => return vec![HEAVY, LIGHT],
+            Self::Everything => return vec![HEAVY.to_vec(), LIGHT.to_vec()],
+            Self::SickHosts | Self::LastingPairs => {
+                return vec![SICK_CHUNKSERVERS.to_vec(), OTHER_SICK_HOSTS.to_vec()];
+            }
+            Self::LastingHosts => return vec![[SICK_CHUNKSERVERS, OTHER_SICK_HOSTS].concat()],
             // Chunkservers are listed twice because they are on the data path.
             Self::Kills => &[
                 (Kill, Chunkserver),
@@ -518,12 +549,12 @@ impl Nemesis {
             Self::Disks => DISKS,
             Self::Mixed => MIXED,
         };
-        vec![menu]
+        vec![menu.to_vec()]
     }
 
     /// The lanes restricted to faults possible with `reach`, omitting empty lanes.
     pub(super) fn within(self, reach: Reach) -> Vec<Vec<(Harm, On)>> {
-        let can = |menu: Menu| menu.iter().filter_map(|item| reach.of(*item)).collect();
+        let can = |menu: Vec<_>| menu.into_iter().filter_map(|item| reach.of(item)).collect();
         let menus = self.menus().into_iter().map(can);
         menus.filter(|menu: &Vec<_>| !menu.is_empty()).collect()
     }
@@ -550,7 +581,12 @@ impl Nemesis {
     }
 
     fn has(self, is: impl Fn(&(Harm, On)) -> bool) -> bool {
-        self.menus().into_iter().flatten().any(is)
+        self.menus().into_iter().flatten().any(|fault| is(&fault))
+    }
+
+    /// Whether the faults are those of sick hosts, and last long enough for their progress to be judged.
+    pub(crate) fn has_lasting_host_faults(self) -> bool {
+        matches!(self, Self::LastingHosts | Self::LastingPairs)
     }
 
     /// Whether the volume is migrated during the faults.

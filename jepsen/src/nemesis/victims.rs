@@ -32,6 +32,10 @@ impl Injector<'_, '_> {
             }
             On::Chunkservers => Some(self.chunkservers().collect()),
             On::Meta => one_of(&is_meta),
+            On::Metas => {
+                let metas: Vec<_> = self.cluster.daemons().filter(is_meta).collect();
+                metas.iter().all(|meta| free.contains(meta)).then_some(metas)
+            }
             On::Witness => {
                 let witness = Daemon::Meta(self.cluster.spec().witness?);
                 free.contains(&witness).then(|| vec![witness])
@@ -63,7 +67,7 @@ impl Injector<'_, '_> {
         self.cluster.daemons().filter(|daemon| matches!(daemon, Daemon::Chunkserver(_)))
     }
 
-    /// The chunkservers at the other end of the links that a fault breaks for `targets`.
+    /// The further chunkservers of a fault: those at the other end of its links, or all others if the target is a chunkserver.
     pub(super) fn far_ends(&self, fault: Fault, targets: &[Daemon]) -> Vec<Daemon> {
         let mut ends: Vec<_> = self.chunkservers().filter(|end| !targets.contains(end)).collect();
         if fault.harm == Harm::CutDataLinks || fault.on == On::Chunkserver {

@@ -161,7 +161,10 @@ impl Net {
         taps.push(tap(&own, None).map_err(NetError::Switch)?);
         run(&["ip", "link", "set", &own, "mtu", SWITCH_MTU])?;
         net.configure_host(&own)?;
-        net.switch = Some(Switch::start(taps, seed).map_err(NetError::Switch)?);
+        // Without TLS, the calls to meta nodes have no checksums, so nothing is promised if they are corrupted.
+        let metas = net.hosts.iter().filter(|(at, _)| matches!(at, Place::Seat(Daemon::Meta(_))));
+        let spared = metas.map(|(_, host)| host.port).collect();
+        net.switch = Some(Switch::start(taps, spared, seed).map_err(NetError::Switch)?);
         Ok(net)
     }
 
@@ -293,7 +296,7 @@ impl Net {
         ])
     }
 
-    /// Sets delay, duplication and reordering for `place`. Requires the user-space switch.
+    /// Sets delay, duplication, reordering and corruption for `place`. Requires the user-space switch.
     ///
     /// # Errors
     ///
@@ -306,7 +309,7 @@ impl Net {
         Ok(())
     }
 
-    /// Packets that were delayed, duplicated and reordered so far.
+    /// Packets that were delayed, duplicated, reordered and corrupted so far.
     pub fn happened(&self) -> Happened {
         self.switch.as_ref().map_or_else(Happened::default, Switch::happened)
     }

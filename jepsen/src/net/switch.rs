@@ -62,6 +62,8 @@ struct Late {
 struct SwitchTables {
     ports: BTreeMap<[u8; ADDRESS], usize>,
     wires: Vec<Wire>,
+    /// The ports whose frames are never corrupted.
+    spared: Vec<usize>,
     /// For each port, the delivery time of the last frame that must stay in order.
     last_due: Vec<Instant>,
     late: BinaryHeap<Late>,
@@ -84,11 +86,12 @@ pub(super) struct Switch {
 
 impl Switch {
     /// Starts a switch with a port for each device. `seed` determines the random choices.
-    pub(super) fn start(taps: Vec<OwnedFd>, seed: u64) -> io::Result<Self> {
+    pub(super) fn start(taps: Vec<OwnedFd>, spared: Vec<usize>, seed: u64) -> io::Result<Self> {
         let now = Instant::now();
         let state = SwitchTables {
             ports: BTreeMap::new(),
             wires: vec![Wire::default(); taps.len()],
+            spared,
             last_due: vec![now; taps.len()],
             late: BinaryHeap::new(),
             happened: Happened::default(),
@@ -204,7 +207,8 @@ impl SwitchTables {
     fn draw(&mut self, from: usize, to: usize) -> Passage {
         let out = self.wires[from];
         let into = self.wires[to];
-        let passage = out.draw(&mut self.random).and(into.draw(&mut self.random));
+        let mut passage = out.draw(&mut self.random).and(into.draw(&mut self.random));
+        passage.corrupts &= !self.spared.contains(&from) && !self.spared.contains(&to);
         passage.count(&mut self.happened);
         passage
     }

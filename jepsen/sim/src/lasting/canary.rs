@@ -26,6 +26,12 @@ pub(super) struct Canary {
     pub(super) served_at: Micros,
     /// For how long since then the recovering set has been filling a learner.
     pub(super) copying: Micros,
+    /// When the latest write began.
+    began_at: Micros,
+    /// When the last write began that succeeded, together with its read.
+    pub(super) served_from: Micros,
+    /// Whether a request is in flight.
+    pub(super) is_waiting: bool,
 }
 
 /// A block in the middle of a chunk, away from the registers.
@@ -43,6 +49,18 @@ impl World {
         let data = Payload::new(part.extent, vec![1; BLOCK_BYTES as usize].into());
         if !self.start_run(WRITER, CANARY, part, Ask::Write { extent: part.extent, data }) {
             self.queue.put(PAUSE, Event::Canary(segment));
+        } else if let Some(canary) = self.lasting.canaries.get_mut(segment as usize) {
+            canary.began_at = self.queue.now();
+            canary.is_waiting = true;
+        }
+    }
+
+    /// Measures the stalls from now on.
+    pub(super) fn restart_measurement(&mut self) {
+        self.lasting.longest_stall = 0;
+        for canary in &mut self.lasting.canaries {
+            canary.served_at = self.queue.now();
+            canary.copying = 0;
         }
     }
 
@@ -57,13 +75,15 @@ impl World {
             }
             PartDone::Reply(Reply::Data(_)) => {
                 let stall = now - canary.served_at;
-                *canary = Canary { served_at: now, copying: 0 };
+                *canary =
+                    Canary { served_at: now, served_from: canary.began_at, ..Canary::default() };
                 if self.lasting.is_faulty {
                     self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
                 }
             }
             PartDone::Reply(_) | PartDone::Hole | PartDone::Failed(..) => {}
         }
+        self.lasting.canaries[part.segment as usize].is_waiting = false;
         self.queue.put(PAUSE, Event::Canary(part.segment));
     }
 }

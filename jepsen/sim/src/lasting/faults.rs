@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidewater_chunkserver::store::disk::Keep;
 use tidewater_proto::ids::ServerId;
 
-use super::WRITER;
+use super::{WRITER, sick_hosts::HostFault};
 use crate::{
     filters::Rule,
     mutant::Mutant,
@@ -63,6 +63,7 @@ pub(super) enum Fault {
     DeviceStaysSick(ServerId, Sickness),
     /// Each operation on a server's disks takes up to this long.
     SlowDisks(ServerId, Micros),
+    Host(HostFault),
     Killed(ServerId),
     /// The witness, which led, is lost, and a host is elected.
     WitnessLost,
@@ -77,7 +78,7 @@ pub(super) enum Fault {
 }
 
 impl Direction {
-    fn ways(self, host: Site, other: Site) -> Vec<(Site, Site)> {
+    pub(super) fn ways(self, host: Site, other: Site) -> Vec<(Site, Site)> {
         match self {
             Self::In => vec![(other, host)],
             Self::Out => vec![(host, other)],
@@ -257,6 +258,7 @@ impl World {
             Fault::SlowDisks(host, latency) => {
                 self.servers.get_mut(&host).expect("known").slow_disk = latency;
             }
+            Fault::Host(fault) => self.inject_host_fault(fault),
             Fault::WitnessLost => self.lose_leader(1_400 * MS),
             Fault::Killed(host) => self.stop_for_good(host, End::Killed),
             Fault::PoweredOff(hosts) => {

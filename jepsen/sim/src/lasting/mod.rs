@@ -3,13 +3,17 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `faults` | the faults, and their choice by the seed |
+//! | `sick_hosts` | slow syncs, starvation, wrong clocks, ENOSPC on overwrites, corrupt packets, and a second failure |
 //! | `oracle` | whether the volume must be served, who must stay a member, and what `health` must name |
 //! | `canary` | requests that measure each segment's stalls |
-//! | `stalls` | the distribution of stalls over several runs |
+//! | `resumption` | I/O and attaches after the faults of sick hosts |
+//! | `stalls` | the distributions of stalls and of the times to resume |
 
 mod canary;
 mod faults;
 mod oracle;
+mod resumption;
+mod sick_hosts;
 mod stalls;
 
 use std::{
@@ -28,7 +32,7 @@ use crate::{
     links::TCP_TIMEOUT,
     meta::segment,
     mutant::Mutant,
-    net::LinkKey,
+    net::{LinkKey, Site},
     queue::{MS, Micros, SECOND},
     world::{Event, World},
 };
@@ -58,14 +62,22 @@ enum Writer {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the run")]
 pub(crate) struct Lasting {
     pub(crate) enabled: bool,
+    has_sick_hosts: bool,
+    /// Set if the hosts are sick, but none has died and the network is sound.
+    is_connected: bool,
     /// Set from the first fault until the repair.
     is_faulty: bool,
     is_promised: bool,
     /// The server whose device pauses. That is then the only fault, and must cause no rebuild.
     pausing: Option<ServerId>,
     dead: BTreeSet<ServerId>,
+    /// The servers that are starved or cannot write.
+    impaired: BTreeSet<ServerId>,
+    /// The offset of each wrong wall clock, in milliseconds.
+    pub(crate) wrong_clocks: BTreeMap<Site, i64>,
     /// A server that may lack acknowledged writes.
     stale: Option<ServerId>,
     /// The writer's state and the faults, for reports.
@@ -75,6 +87,9 @@ pub(crate) struct Lasting {
     longest_stall: Micros,
     /// Replaces [`STALL_MAX`].
     stall_limit: Option<Micros>,
+    /// The time that slow commits and starved processes inevitably add to a stall.
+    allowance: Micros,
+    time_to_resume: Option<Micros>,
     /// Since when each connection has received no acknowledgement.
     unacknowledged: BTreeMap<LinkKey, Micros>,
 }
@@ -84,6 +99,12 @@ impl World {
     /// majority existed, or the run had no such faults.
     pub fn longest_stall(&self) -> Option<Duration> {
         self.lasting.is_promised.then(|| Duration::from_micros(self.lasting.longest_stall))
+    }
+
+    /// The time from the end of the faults until a new attachment had written and read every segment. `None` unless the
+    /// run had sick hosts.
+    pub fn time_to_resume(&self) -> Option<Duration> {
+        self.lasting.time_to_resume.map(Duration::from_micros)
     }
 
     /// Describes the lasting faults of the run.
@@ -110,6 +131,9 @@ impl World {
 
         // The canaries continue, because they may have segments to place.
         self.lasting.is_faulty = false;
+        if self.lasting.has_sick_hosts {
+            self.lasting.time_to_resume = Some(self.resume()?);
+        }
         self.heal_and_check()?;
         let findings = |world: &Self| world.meta.core.network_faults(world.queue.now() / MS);
         if !self.run_until_reached(TIMEOUT, |world| findings(world).is_empty())? {
@@ -145,8 +169,8 @@ impl World {
     fn start_work(&mut self) {
         self.working = true;
         self.wake_all();
-        let canary = Canary { served_at: self.queue.now(), copying: 0 };
-        self.lasting.canaries = vec![canary; SEGMENTS as usize];
+        self.lasting.canaries = vec![Canary::default(); SEGMENTS as usize];
+        self.restart_measurement();
         for segment in 0..SEGMENTS as u32 {
             self.queue.put(0, Event::Canary(segment));
         }
@@ -160,6 +184,9 @@ impl World {
             let fault = self.draw_stale_survivor();
             self.begin_fault(fault);
             return Ok(());
+        }
+        if self.lasting.has_sick_hosts {
+            return self.begin_host_faults(writer);
         }
         if self.has_sick_disks() {
             let fault = self.draw_disk_fault();
@@ -206,6 +233,9 @@ impl World {
             if self.lasting.is_promised {
                 self.check_progress();
             }
+            if self.lasting.is_connected {
+                self.check_blame();
+            }
             self.failed()?;
         }
         Ok(())
@@ -227,6 +257,7 @@ impl World {
 
     fn check_progress(&mut self) {
         let now = self.queue.now();
+        let limit = self.lasting.stall_limit.unwrap_or(STALL_MAX) + self.lasting.allowance;
         let mut stalled = None;
         for (index, canary) in (0..).zip(&mut self.lasting.canaries) {
             let record = self.meta.core.record(segment(index));
@@ -235,8 +266,7 @@ impl World {
             }
             let stall = now - canary.served_at;
             self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
-            if stall > self.lasting.stall_limit.unwrap_or(STALL_MAX) + canary.copying.min(COPY_MAX)
-            {
+            if stall > limit + canary.copying.min(COPY_MAX) {
                 stalled = Some(format!(
                     "INV-REACH: segment {index} stalls for {} ms: {record:?}",
                     stall / MS
@@ -251,7 +281,7 @@ impl World {
     /// Requires that no record changes any more, and that `NETWORK_FAULT` names every fault between servers.
     fn check_settled(&mut self) -> Result<(), Failure> {
         let settled = self.meta.records();
-        let mut unnamed = self.broken_pairs();
+        let mut unnamed = self.pairs_to_name();
         for _ in 0..QUIET_FOR / SECOND {
             self.endure(SECOND)?;
             let records = self.meta.records();
@@ -263,7 +293,7 @@ impl World {
             match self.named_pairs() {
                 Ok(named) => {
                     unnamed.retain(|pair| !named.contains(pair));
-                    let mut constant = self.broken_pairs();
+                    let mut constant = self.pairs_to_name();
                     constant.retain(|&pair| !self.is_intermittent(pair) && !named.contains(&pair));
                     self.require_named(&constant);
                 }

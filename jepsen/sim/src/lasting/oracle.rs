@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use tidewater_client::{BlockError, Kind};
 use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
 use super::WRITER;
@@ -23,6 +24,7 @@ impl World {
             && !self.net.is_faulty(to, from)
             && self.net.filters.rule(from, to).is_none()
             && !self.net.filters.is_lossy(from, to)
+            && !self.net.filters.is_corrupting(from, to)
     }
 
     /// Whether one server can be the primary of a replica on the other. Each dials the other.
@@ -37,9 +39,10 @@ impl World {
         self.servers.keys().copied().filter(|server| !self.lasting.dead.contains(server))
     }
 
-    /// The living servers that the leader hears without fail.
+    /// The living servers that work, and that the leader hears without fail.
     fn usable(&self) -> impl Iterator<Item = ServerId> {
-        self.living().filter(|&server| self.is_sound(Site::Server(server), Site::Meta))
+        let working = self.living().filter(|server| !self.lasting.impaired.contains(server));
+        working.filter(|&server| self.is_sound(Site::Server(server), Site::Meta))
     }
 
     fn is_unreachable(&self, server: ServerId) -> bool {
@@ -54,20 +57,45 @@ impl World {
                 || self.usable().any(|other| self.work_together(server, other)))
     }
 
-    /// Whether the volume must be served: each segment has a current member that can serve, or can be placed on one.
+    /// Whether the volume must be served: each segment has a member with all acknowledged writes that can serve, or can
+    /// be placed on one.
     pub(super) fn is_promised(&self) -> bool {
+        // A starved leader cannot tell a failure from its own delay, so it must not act on any.
+        let needs_repair = !self.lasting.is_connected || !self.lasting.impaired.is_empty();
+        if needs_repair && self.starvation.starves(Site::Meta) {
+            return false;
+        }
         let can_be_served = |index| {
             let Some(record) = self.meta.core.record(segment(index)) else {
                 return self.living().any(|server| self.can_serve(server));
             };
-            let mut members = record.members.iter().map(|member| member.server);
+            let current = record.members.iter().map(|member| member.server);
+            let mut members = current.chain(self.recoveries.intact_former_members(record.segment));
             members.any(|server| self.lasting.stale != Some(server) && self.can_serve(server))
         };
         self.is_sound(Site::Client(WRITER), Site::Meta) && (0..SEGMENTS as u32).all(can_be_served)
     }
 
-    /// INV-REACH: a primary that works with no other server never has a sound member removed. INV-HELD: a pause
-    /// causes no rebuild.
+    /// Requires that sick hosts on a sound network keep running, and that `health` does not blame the network.
+    pub(super) fn check_blame(&mut self) {
+        if self.tally.failed_stores > 0 {
+            self.fail("a server exits, although its disks are only full".to_owned());
+        }
+        let findings = self.meta.core.network_faults(self.queue.now() / MS);
+        if !findings.is_empty() {
+            self.fail(format!("NETWORK_FAULT blames a sound network: {findings:?}"));
+        }
+    }
+
+    /// INV-SUM: corruption in transit is no I/O error while another path exists.
+    pub(crate) fn check_request_error(&mut self, error: &BlockError) {
+        if self.lasting.is_promised && error.kind == Kind::Corrupt {
+            self.fail(format!("a request fails although a sound path exists: {error:?}"));
+        }
+    }
+
+    /// INV-REACH: a sound member is removed neither for a primary that works with no other server, nor because another
+    /// host is sick. INV-HELD: a pause causes no rebuild.
     pub(crate) fn check_evictions(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
         if let Some(server) = self.lasting.pausing
             && after.learners.iter().any(|learner| learner.fresh)
@@ -75,10 +103,17 @@ impl World {
             self.fail(format!("INV-HELD: a pause on {server} causes a rebuild: {after:?}"));
         }
         let primary = after.primary_member().server;
+        let mut removed = before.members.iter().filter(|m| after.member(m.replica).is_none());
+        if self.lasting.is_faulty
+            && self.lasting.is_connected
+            && let Some(member) =
+                removed.clone().find(|m| !self.lasting.impaired.contains(&m.server))
+        {
+            self.fail(format!("INV-REACH: the sound {} leaves {after:?}", member.server));
+        }
         if !self.lasting.is_faulty || !self.is_unreachable(primary) || self.can_serve(primary) {
             return;
         }
-        let mut removed = before.members.iter().filter(|m| after.member(m.replica).is_none());
         let is_sound = |server| self.servers[&server].is_registered() && self.can_serve(server);
         if let Some(member) = removed.find(|member| is_sound(member.server)) {
             self.fail(format!(
@@ -89,20 +124,30 @@ impl World {
     }
 
     /// The pairs of servers that send heartbeats, but cannot work together.
-    pub(super) fn broken_pairs(&self) -> Vec<Pair> {
+    fn broken_pairs(&self) -> Vec<Pair> {
         let is_heard = |&server: &ServerId| !self.net.is_cut(Site::Server(server), Site::Meta);
         let heard: Vec<_> = self.living().filter(is_heard).collect();
         let pairs = heard.iter().flat_map(|&a| heard.iter().map(move |&b| (a, b)));
         pairs.filter(|&(a, b)| a < b && !self.work_together(a, b)).collect()
     }
 
-    /// Whether packets are lost between the pair or on their way to the leader, so that probes pass at times.
+    /// The broken pairs that `health` must name. A starved process cannot judge a path, and a server on a full disk
+    /// may not have started.
+    pub(super) fn pairs_to_name(&self) -> Vec<Pair> {
+        let mut pairs = self.broken_pairs();
+        let is_impaired = |server| self.lasting.impaired.contains(&server);
+        let can_judge = !self.starvation.starves(Site::Meta);
+        pairs.retain(|&(a, b)| can_judge && !is_impaired(a) && !is_impaired(b));
+        pairs
+    }
+
+    /// Whether packets are lost or corrupted between the pair, or lost on their way to the leader, so that probes pass at times.
     pub(super) fn is_intermittent(&self, (a, b): Pair) -> bool {
         let a = Site::Server(a);
         let b = Site::Server(b);
-        [(a, b), (a, Site::Meta), (b, Site::Meta)]
-            .iter()
-            .any(|&(x, y)| self.net.filters.is_lossy(x, y))
+        let ways = [(a, b), (a, Site::Meta), (b, Site::Meta)];
+        ways.iter().any(|&(x, y)| self.net.filters.is_lossy(x, y))
+            || self.net.filters.is_corrupting(a, b)
     }
 
     /// The broken pairs that `NETWORK_FAULT` explains now. Fails if it names a server that has no fault.

@@ -1,0 +1,89 @@
+//! Processes that lack CPU time. Each runs briefly between long stops, while its clocks continue.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use crate::{
+    net::Site,
+    queue::{MS, Micros},
+    world::{Event, World},
+};
+
+/// How long a starved process runs between two stops.
+const RUN: Range<Micros> = 5 * MS..50 * MS;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Step {
+    Stop(Site),
+    ResumeClient(u32),
+}
+
+#[derive(Default)]
+pub(crate) struct Starvation {
+    /// The longest stop of each starved process.
+    stops: BTreeMap<Site, Micros>,
+    leader_stopped_until: Micros,
+    /// How long new calls queue at the leader, in addition to its stops.
+    backlog: Micros,
+    /// When the leader takes the last queued call.
+    last_call: Micros,
+}
+
+impl Starvation {
+    pub(crate) fn starves(&self, site: Site) -> bool {
+        self.stops.contains_key(&site)
+    }
+
+    /// When the leader takes a call that arrives `at`. A starved leader takes calls late, and in their order.
+    pub(crate) fn queue_call(&mut self, at: Micros) -> Micros {
+        if self.backlog > 0 {
+            self.last_call = self.last_call.max(at + self.backlog);
+        }
+        self.last_call.max(at)
+    }
+
+    /// The time to which a stopped leader defers `event`.
+    pub(crate) fn defers(&self, event: &Event, now: Micros) -> Option<Micros> {
+        let is_leaders = matches!(event, Event::Call(_) | Event::Commit { .. } | Event::Plan);
+        (is_leaders && self.leader_stopped_until > now).then_some(self.leader_stopped_until)
+    }
+}
+
+impl World {
+    pub(crate) fn starve(&mut self, site: Site, longest_stop: Micros) {
+        self.starvation.stops.insert(site, longest_stop);
+        self.starvation_step(Step::Stop(site));
+    }
+
+    /// Each process runs freely once its present stop is over.
+    pub(crate) fn end_starvation(&mut self) {
+        self.starvation.stops.clear();
+        self.starvation.backlog = 0;
+    }
+
+    pub(crate) fn starvation_step(&mut self, step: Step) {
+        match step {
+            Step::Stop(site) => self.stop_briefly(site),
+            Step::ResumeClient(client) => self.machines.resume(client),
+        }
+    }
+
+    fn stop_briefly(&mut self, site: Site) {
+        let Some(&longest) = self.starvation.stops.get(&site) else { return };
+        let until = self.queue.now() + self.random.within(longest / 4..longest);
+        match site {
+            Site::Server(id) | Site::Bulk(id) => {
+                self.servers.get_mut(&id).expect("known").pause(until);
+            }
+            Site::Client(client) => {
+                self.machines.pause(client);
+                self.queue.put_at(until, Event::Starvation(Step::ResumeClient(client)));
+            }
+            Site::Meta => {
+                self.starvation.leader_stopped_until = until;
+                self.starvation.backlog = self.random.within(0..longest);
+            }
+        }
+        let run = self.random.within(RUN);
+        self.queue.put_at(until + run, Event::Starvation(Step::Stop(site)));
+    }
+}

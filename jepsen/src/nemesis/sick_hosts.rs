@@ -1,0 +1,64 @@
+//! The faults of sick hosts that take several steps: starvation, an election with slow syncs, and a second failure.
+
+use std::time::Duration;
+
+use tidewater_client::rpc;
+use tidewater_launcher::{Daemon, wait_until};
+
+use super::{
+    Starvation,
+    fault_kind::On,
+    injector::{InjectError, Injector},
+    plan::Fault,
+};
+use crate::replicas::segments;
+
+/// A starved process runs for a twentieth of the time. Each stop is shorter than the time after which a server is dead.
+const STOPPED: Duration = Duration::from_millis(760);
+const RUNNING: Duration = Duration::from_millis(40);
+/// How long a second failure waits for a recovery to begin. A set cannot recover without a meta leader.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
+
+impl Injector<'_, '_> {
+    /// Starves the target of `fault`, if it runs.
+    pub(super) fn starve(
+        &self,
+        fault: &Fault,
+        daemons: &[Daemon],
+    ) -> Result<Option<Starvation>, InjectError> {
+        let begin = |pid| Starvation::begin(pid, STOPPED, RUNNING);
+        if fault.on == On::Client {
+            return Ok(self.users.clients.one(fault.pick, |child| begin(child.id()))?);
+        }
+        Ok(Some(begin(self.cluster.pid(daemons[0])?)?))
+    }
+
+    /// Kills and starts the meta leader, if there is one, so that the meta nodes must elect another.
+    pub(super) fn restart_leader(&mut self) -> Result<(), InjectError> {
+        self.cluster.leader().map_or(Ok(()), |leader| self.launch(leader))
+    }
+
+    /// Kills `others`, then `survivor` once a set recovers from it, and starts `others` again. Returns the number of
+    /// recoveries that were interrupted.
+    pub(super) fn fail_twice(
+        &mut self,
+        survivor: Daemon,
+        others: &[Daemon],
+    ) -> Result<u64, InjectError> {
+        self.cluster.begin_kill(others)?;
+        self.kill(others)?;
+        let is_recovering = |segment: &&rpc::Segment| {
+            segment.recovery.as_ref().is_some_and(|recovery| recovery.holds_requests)
+        };
+        let recoveries = wait_until("a recovery", RECOVERY_LIMIT, || {
+            let segments = segments(self.cluster).map_err(|error| error.to_string())?;
+            match segments.iter().filter(is_recovering).count() {
+                0 => Err("no set recovers".to_owned()),
+                count => Ok(count as u64),
+            }
+        });
+        self.kill(&[survivor])?;
+        others.iter().try_for_each(|daemon| self.launch(*daemon))?;
+        Ok(recoveries.unwrap_or(0))
+    }
+}
