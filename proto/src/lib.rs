@@ -16,6 +16,8 @@
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
 //! | [`reason`] | the reason codes of refusals |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
+//! | [`clock`] | the wall clock |
+//! | [`host_name`] | this host's name in the cluster |
 //! | [`aligned`] | pooled buffers for direct I/O |
 //! | [`atomic_file`] | atomic replacement of small files |
 //! | [`mount_table`] | the kernel's mount tables |
@@ -25,6 +27,7 @@ pub mod aligned;
 pub mod atomic_file;
 pub mod background;
 pub mod checksum;
+pub mod clock;
 pub mod coded;
 pub mod entry;
 pub mod erasure;
@@ -33,6 +36,7 @@ pub mod gate_lease;
 pub mod geometry;
 pub mod grants;
 pub mod health;
+pub mod host_name;
 pub mod ids;
 pub mod inherited;
 pub mod limits;

@@ -22,6 +22,7 @@ use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::{
     atomic_file::{self, Options, Temporary},
+    clock::{EARLIEST_SECONDS, now_seconds as now},
     rpc,
     tls::{
         CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
@@ -88,10 +89,6 @@ pub enum Selection {
 
 fn unusable(path: &Path, reason: impl Display) -> Failure {
     Failure::new(Code::Other, format!("cannot use {}: {reason}", path.display()))
-}
-
-fn now() -> i64 {
-    jiff::Timestamp::now().as_second()
 }
 
 fn lock(directory: &Path) -> Result<File, Failure> {
@@ -177,6 +174,22 @@ fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateP
     Ok(parameters)
 }
 
+/// Like [`parameters`], for a CA that may have `path_length` CAs below it.
+///
+/// Nothing renews a CA, so its start must not depend on a clock that may be ahead.
+fn ca_parameters(
+    name: &str,
+    lifetime: Duration,
+    limit: i64,
+    path_length: u8,
+) -> Result<CertificateParams, Failure> {
+    let mut parameters = parameters(name, lifetime, limit)?;
+    parameters.not_before = parameters.not_before.min(time!(EARLIEST_SECONDS));
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(parameters)
+}
+
 /// The granted volumes, as printed.
 fn grants(identity: &Identity) -> Vec<String> {
     let read_only = identity.read_only_volumes.iter().map(|name| format!("{name} (read-only)"));
@@ -252,10 +265,8 @@ impl Authority {
     pub fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
         // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
         let name = format!("{CA_NAME} {}", hex::encode(rand::random::<[u8; 6]>()));
-        let mut parameters = parameters(&name, lifetime, i64::MAX)?;
         // Allow one intermediate CA, which the cluster uses to issue certificates.
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let parameters = ca_parameters(&name, lifetime, i64::MAX, 1)?;
         fs::create_dir_all(directory).map_err(|error| unusable(directory, error))?;
         let locked = lock(directory)?;
         let files = [KEY_FILE, CA_FILE].map(|name| directory.join(name));
@@ -374,7 +385,7 @@ impl Authority {
             Identity::of_certificate(&leaf.der).map_err(|why| unusable(&file.path, why))?;
         let key = SubjectPublicKeyInfo::from_der(leaf.x509().public_key().raw)
             .map_err(|error| unusable(&file.path, error))?;
-        let lifetime = Duration::from_secs(leaf.lifetime_seconds().unsigned_abs());
+        let lifetime = Duration::from_secs(leaf.validity().lifetime.unsigned_abs());
         let (described, pem) =
             self.sign(&identity, &leaf.terms(), &leaf.hosts(), lifetime, &key, Some(leaf.line()))?;
         file.replace(&pem).map_err(|error| unusable(&file.path, error))?;

@@ -49,7 +49,11 @@ const PROBATION: Duration = Duration::from_secs(5);
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
     let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
-    file.tls.install(&[Role::Server])?;
+    file.tls.install(&[Role::Server]).inspect_err(|_| {
+        if let Some(directory) = file.tls.directory() {
+            tidewater_proto::tls::dispute_dates(&directory, &file.meta);
+        }
+    })?;
     install_users("admin-group", file.admin_group.as_deref(), file.allow_plaintext)?;
     let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
     check_mounted(config.as_deref(), &file, &give_up_device)?;

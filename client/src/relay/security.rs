@@ -187,7 +187,7 @@ impl Security {
         let is_same = |peer: &Arc<Peer>| peer.key == key && peer.identity == identity;
         if let Some(peer) = peers.iter().filter_map(Weak::upgrade).find(is_same) {
             // A copy of the TLS directory on another host may still have the certificate from before a renewal.
-            if chain[0].from >= peer.chain.borrow()[0].from {
+            if chain[0].until >= peer.chain.borrow()[0].until {
                 peer.chain.send_replace(chain);
             }
             return peer;

@@ -9,10 +9,12 @@ pub(crate) mod signing;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tidewater_proto::{
+    clock::EARLIEST_SECONDS,
+    protection::readable_time,
     rpc,
     tls::{
         self, Credentials, issuer_key,
-        pki::{BACKDATE_SECONDS, Certificate, Line, Revocations},
+        pki::{BACKDATE_SECONDS, Certificate, Line, Revocations, Validity},
     },
 };
 use tokio::sync::{Mutex, MutexGuard};
@@ -170,7 +172,8 @@ impl Turn<'_> {
         self.consensus.propose(Command::Certificates(op)).await.map(drop)
     }
 
-    /// Issues the next certificate of `line`, with a new serial number and new dates. Returns its chain in PEM.
+    /// Issues the next certificate of `line`, with a new serial number and new dates. Returns its chain in PEM. For a
+    /// renewal, `row` has the dates of the previous certificate.
     pub(crate) async fn issue(
         &self,
         line: Line,
@@ -180,9 +183,18 @@ impl Turn<'_> {
         let mut suffix = [0; 5];
         SystemRandom::new().fill(&mut suffix).expect("the kernel provides random bytes");
         let now = now_seconds(self.consensus);
+        if now < EARLIEST_SECONDS {
+            let time = readable_time(self.consensus.wall_ms());
+            let message =
+                format!("the meta leader's clock shows {time}; correct it, and try again");
+            return Err(Rejected::conflict(message).into());
+        }
+        let mut validity = Validity::issued_at(now, lifetime_seconds, row.until_seconds);
+        validity.until = validity.until.min(self.chain.expires_seconds());
+        validity.record_lifetime(&mut row.uris);
         row.serial = line.serial(suffix);
-        row.from_seconds = now - BACKDATE_SECONDS;
-        row.until_seconds = now.saturating_add(lifetime_seconds).min(self.chain.expires_seconds());
+        row.from_seconds = validity.from;
+        row.until_seconds = validity.until;
         signing::check(&row)?;
         let serial = row.serial.clone();
         self.record(line, row).await?;
@@ -198,10 +210,10 @@ impl Turn<'_> {
     ) -> Reply<String> {
         let latest =
             self.consensus.view().state.security.certificates.lines.get(&line.to_string()).cloned();
-        let shared_since =
-            now_seconds(self.consensus) - SHARED_SECONDS_MAX.min(lifetime_seconds / 10);
+        let now = now_seconds(self.consensus);
+        let recent = now - SHARED_SECONDS_MAX.min(lifetime_seconds / 10)..=now;
         let shared = latest.filter(|latest| {
-            latest.from_seconds + BACKDATE_SECONDS >= shared_since
+            recent.contains(&(latest.from_seconds + BACKDATE_SECONDS))
                 && latest.until_seconds > old.until_seconds
                 && (&latest.public_key, &latest.uris) == (&old.public_key, &old.uris)
                 && Line::embedded(&latest.serial).is_some()

@@ -28,6 +28,8 @@ use crate::{
 
 /// Bounds the signatures that one request can make the leader check.
 const CHAIN_LINKS_MAX: usize = 8;
+/// Processes renew with at most 60 % of the lifetime left. The difference allows for small clock errors.
+const DUE_PERCENT_LEFT: i64 = 66;
 
 unary_service! {
     certificates_server::Certificates, certificates_server::CertificatesServer<Service>;
@@ -242,9 +244,16 @@ async fn renew_certificate(
         return Ok(rpc::CertificateChain::default());
     }
     let lists = published(&consensus.view().state)?;
-    check_renewable(&chain, &turn.chain, &lists).map_err(Rejected::conflict)?;
+    check_renewable(&chain, &turn.chain, &lists, now_seconds(consensus))
+        .map_err(Rejected::conflict)?;
+    // A process whose clock is wrong would find the new certificate due as well, and renew it every second.
+    if request.only_if_due && !leaf.validity().is_due(now_seconds(consensus), DUE_PERCENT_LEFT) {
+        let reason =
+            "it is due by this host's clock, but not by the meta leader's; correct the wrong clock";
+        return Err(Rejected::conflict(reason).into());
+    }
     stop_renewals(consensus, &turn, publishing, leaf.terms().replaces).await?;
-    let pem = turn.renew(line, row, leaf.lifetime_seconds()).await?;
+    let pem = turn.renew(line, row, leaf.validity().lifetime).await?;
     Ok(rpc::CertificateChain { pem, trusted: turn.chain.trusted_pem()? })
 }
 
@@ -252,6 +261,7 @@ fn check_renewable(
     chain: &[Certificate],
     issuer: &IssuerChain,
     lists: &Revocations,
+    now_seconds: i64,
 ) -> Result<(), &'static str> {
     let leaf = &chain[0];
     if lists.revokes(chain) {
@@ -260,7 +270,7 @@ fn check_renewable(
         Err("the certificate has been replaced by a reissued one; install that one")
     } else if !leaf.is_renewable() {
         Err("the certificate is a person's admin certificate, or was issued with --no-renew")
-    } else if issuer.expires_seconds() <= leaf.until {
+    } else if issuer.expires_seconds() <= leaf.until && leaf.from <= now_seconds {
         Err(
             "the issuer expires no later than the certificate; renew the CA, and run `tidewater cert delegate` again",
         )

@@ -42,7 +42,7 @@ pub(super) async fn terms(
     }
     let lifetime_seconds = match lifetime_seconds {
         1.. => lifetime_seconds,
-        _ => credentials()?.chain()[0].lifetime_seconds(),
+        _ => credentials()?.chain()[0].validity().lifetime,
     };
     Ok(HostTerms { remaining: count, lifetime_seconds, server_only, rejoins })
 }

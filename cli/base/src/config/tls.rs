@@ -43,14 +43,19 @@ impl TlsFile {
         *self == Self::default()
     }
 
+    /// The configured or inherited TLS directory.
+    pub fn directory(&self) -> Option<PathBuf> {
+        let inherited = || std::env::var_os(tls::DIR_VARIABLE).filter(|dir| !dir.is_empty());
+        self.dir.clone().or_else(|| inherited().map(PathBuf::from))
+    }
+
     /// Makes these the process's credentials.
     ///
     /// # Errors
     ///
     /// `Usage` if the directory is unusable or its certificate has none of the `roles`.
     pub fn install(&self, roles: &[Role]) -> Result<(), Failure> {
-        let inherited = || std::env::var_os(tls::DIR_VARIABLE).filter(|dir| !dir.is_empty());
-        let Some(dir) = self.dir.clone().or_else(|| inherited().map(PathBuf::from)) else {
+        let Some(dir) = self.directory() else {
             return match self.mode {
                 Some(_) => {
                     Err(Failure::config("the TLS mode is set, but the TLS directory is not"))

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use rcgen::{BasicConstraints, IsCa, KeyUsagePurpose, SubjectPublicKeyInfo};
+use rcgen::SubjectPublicKeyInfo;
 use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::{
     CA_FILE,
@@ -10,8 +10,8 @@ use tidewater_proto::tls::{
 };
 
 use super::{
-    Authority, CA_NAME, LIFETIME_MAX, PRIVATE, PUBLIC, Revoked, describe, generate_key, now,
-    parameters, read, unusable, write,
+    Authority, CA_NAME, LIFETIME_MAX, PRIVATE, PUBLIC, Revoked, ca_parameters, describe,
+    generate_key, now, read, unusable, write,
 };
 use crate::{Certificate, chain};
 
@@ -67,9 +67,7 @@ impl Authority {
         else {
             return Ok(false);
         };
-        let mut parameters = parameters(name, LIFETIME_MAX, root.until)?;
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut parameters = ca_parameters(name, LIFETIME_MAX, root.until, 1)?;
         parameters.key_identifier_method = self.signer.key_id.clone();
         let key = SubjectPublicKeyInfo::from_der(root.x509().public_key().raw)
             .map_err(anyhow::Error::from)?;
@@ -86,9 +84,7 @@ impl Authority {
     pub fn delegate(&self, lifetime: Option<Duration>) -> Result<Delegation, Failure> {
         let lifetime = if lifetime.is_some() { self.lifetime(lifetime)? } else { LIFETIME_MAX };
         let name = format!("{ISSUER_NAME} {}", hex::encode(rand::random::<[u8; 6]>()));
-        let mut parameters = parameters(&name, lifetime, self.expires())?;
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut parameters = ca_parameters(&name, lifetime, self.expires(), 0)?;
         parameters.use_authority_key_identifier_extension = true;
         let key = generate_key()?;
         let mut links = vec![self.signer.certificate(&parameters, &key)?];

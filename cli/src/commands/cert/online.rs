@@ -11,7 +11,7 @@ use tidewater_proto::{
     rpc,
     tls::{
         self, CA_FILE, Credentials, Identity, Mode, Role, Subscriber, pki,
-        renewal::{CertificateFile, RenewalError},
+        renewal::{CertificateFile, Occasion, RenewalError},
     },
 };
 
@@ -182,11 +182,12 @@ pub(super) fn renew(
     let mut renewed = Vec::new();
     for file in files {
         let path = file.path.display().to_string();
-        let leaf =
-            runtime.block_on(file.renew(&credentials, &meta)).map_err(|error| match error {
+        let leaf = runtime.block_on(file.renew(&credentials, &meta, Occasion::Requested)).map_err(
+            |error| match error {
                 RenewalError::Cluster(error) => refusal(error),
                 other => Failure::new(Code::Other, format!("cannot renew {path}: {other}")),
-            })?;
+            },
+        )?;
         renewed.push(Certificate::from(&leaf));
     }
     Ok(renewed)

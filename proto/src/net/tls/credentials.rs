@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    net::IpAddr,
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
     sync::{
@@ -13,20 +14,18 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
-use rustls::{
-    CertificateError, Error, ServerConfig,
-    pki_types::{CertificateDer, UnixTime},
-};
+use rustls::{CertificateError, Error, ServerConfig, pki_types::CertificateDer};
 
 use super::{
     Identity, LoadError, Role, cache,
     certificate::Certificate,
+    disputes::Disputes,
     lineage::Line,
     material::{Files, Material},
     revocations::{Revocations, published_hash},
     subscription::Subscriptions,
 };
-use crate::rpc;
+use crate::{clock::now_seconds, rpc};
 
 /// Interval between checks of the directory and of the peers' expiry.
 const RELOAD: Duration = Duration::from_secs(1);
@@ -71,7 +70,7 @@ impl Expiry {
         // Exclude the backdating from the lifetime. Otherwise a short-lived certificate could be reported before its
         // renewal is due.
         let is_managed = Line::embedded(&certificate.serial).is_some();
-        let lifetime = if is_managed { certificate.lifetime_seconds() } else { until - from };
+        let lifetime = if is_managed { certificate.validity().lifetime } else { until - from };
         (until - now <= EXPIRY_NOTICE_SECONDS.min(lifetime / 3)).then(|| Self {
             at_seconds: *until,
             subject: holder.map_or_else(|| "ca".to_owned(), ToString::to_string),
@@ -106,6 +105,7 @@ struct Shared {
     received: Mutex<Received>,
     /// The wrapper keeps [`Credentials`] unwind safe. The fields inside are only ever replaced as a whole.
     subscriptions: AssertUnwindSafe<Subscriptions>,
+    disputes: Disputes,
 }
 
 /// The revocation lists that the cluster has distributed.
@@ -140,10 +140,6 @@ pub(super) struct Peer {
     pub(super) writer: AtomicWaker,
 }
 
-pub(super) fn now_seconds() -> i64 {
-    i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
-}
-
 impl Credentials {
     /// Loads a credentials directory and starts watching it.
     ///
@@ -171,6 +167,7 @@ impl Credentials {
             state: state.into(),
             received: Received { lists, data_directory: None }.into(),
             subscriptions: AssertUnwindSafe::default(),
+            disputes: Disputes::default(),
         });
         let weak = Arc::downgrade(&shared);
         let watch = move || {
@@ -182,9 +179,11 @@ impl Credentials {
             }
         };
         let started = std::thread::Builder::new().name("tls-reload".to_owned()).spawn(watch);
-        started.map_err(|error| LoadError {
-            path: shared.directory.clone(),
-            reason: format!("cannot start the reload thread: {error}"),
+        started.map_err(|error| {
+            LoadError::new(
+                shared.directory.clone(),
+                format!("cannot start the reload thread: {error}"),
+            )
         })?;
         Ok(Self(shared))
     }
@@ -264,6 +263,18 @@ impl Credentials {
             return Some("has expired");
         }
         material.verifier.revocations.revokes(&material.chain).then_some("has been revoked")
+    }
+
+    /// The peers that have just refused this process's certificate because of its dates, although it is valid.
+    pub fn date_disputes(&self) -> Vec<IpAddr> {
+        self.0.disputes.recent()
+    }
+
+    pub(super) fn add_date_dispute(&self, peer: IpAddr) {
+        let now = now_seconds();
+        if self.material().chain.iter().all(|link| (link.from..link.until).contains(&now)) {
+            self.0.disputes.add(peer);
+        }
     }
 
     fn own_expiring(&self) -> BTreeSet<Expiry> {
@@ -377,7 +388,7 @@ impl Credentials {
     }
 
     pub(super) fn error(&self, reason: String) -> LoadError {
-        LoadError { path: self.0.directory.clone(), reason }
+        LoadError::new(self.0.directory.clone(), reason)
     }
 
     fn lock_received(&self) -> MutexGuard<'_, Received> {

@@ -11,7 +11,7 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint, Uri, server::Connected};
 
-use super::{Caller, Credentials, Mode, Stream};
+use super::{Caller, Credentials, Mode, Stream, disputes::is_dispute};
 use crate::{meta_client::CONNECT_TIMEOUT, users};
 
 /// Time to connect, handshake and receive the server's settings. This takes three round trips and work by the server,
@@ -111,7 +111,11 @@ pub fn incoming(
             let from = socket.peer_addr().ok()?;
             let verdict = users::verdict(socket.as_fd(), credentials.as_ref()).await;
             let stream = match credentials {
-                Some(credentials) => credentials.accept(socket).await,
+                Some(credentials) => credentials.accept(socket).await.inspect_err(|error| {
+                    if is_dispute(error) {
+                        credentials.add_date_dispute(from.ip());
+                    }
+                }),
                 None => Ok(Stream::trusted(socket)),
             };
             let accepted = stream.and_then(|stream| stream.unless_certified(verdict));

@@ -13,8 +13,6 @@ use crate::rpc;
 
 /// The common name of a cluster's issuer starts with this.
 pub const ISSUER_NAME: &str = "Tidewater issuer";
-/// Certificates start to be valid this long before they are issued, to allow for clock differences.
-pub const BACKDATE_SECONDS: i64 = 60 * 60;
 
 const LINE_BYTES: usize = 12;
 /// Fills the 20 bytes that RFC 5280 allows a serial number.
@@ -155,12 +153,6 @@ impl Certificate {
         let terms = self.terms();
         let Ok(identity) = Identity::of_certificate(&self.der) else { return false };
         !terms.is_final && (identity.role != Role::Admin || terms.host.is_some())
-    }
-
-    /// The time from issue to expiry, which a renewal keeps.
-    pub fn lifetime_seconds(&self) -> i64 {
-        let span = self.until - self.from;
-        if span > BACKDATE_SECONDS { span - BACKDATE_SECONDS } else { span }
     }
 
     /// The URI subject alternative names.

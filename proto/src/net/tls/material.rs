@@ -17,6 +17,7 @@ use rustls::{
 use super::{
     Identity, LoadError, Role,
     certificate::Certificate,
+    disputes::is_out_of_date,
     revocations::Revocations,
     verifier::{Verifier, provider},
 };
@@ -44,12 +45,12 @@ impl PemFile {
     fn read(path: PathBuf) -> Result<Self, LoadError> {
         match fs::read(&path) {
             Ok(bytes) => Ok(Self { path, bytes }),
-            Err(error) => Err(LoadError { path, reason: error.to_string() }),
+            Err(error) => Err(LoadError::new(path, error.to_string())),
         }
     }
 
     fn error(&self, reason: impl std::fmt::Display) -> LoadError {
-        LoadError { path: self.path.clone(), reason: reason.to_string() }
+        LoadError::new(self.path.clone(), reason.to_string())
     }
 
     /// Returns at least one item, so that a truncated file is never taken for an empty list.
@@ -102,7 +103,7 @@ impl Files {
         let client = key_pair_files(Role::Program);
         if has(server[0]) == has(client[0]) {
             let reason = format!("it must hold either {} or {}", server[0], client[0]);
-            return Err(LoadError { path: directory.to_owned(), reason });
+            return Err(LoadError::new(directory.to_owned(), reason));
         }
         let [certificate, key] = if has(server[0]) { server } else { client };
         let crl = has(CRL_FILE).then(|| read(CRL_FILE)).transpose()?;
@@ -132,7 +133,8 @@ impl Material {
             revocations.merge(&file.revocations(&[&roots[..], &chain[1..]].concat())?);
         }
         let revoked = revocations.digest();
-        let verifier = Arc::new(Verifier::new(roots, revocations).map_err(|e| files.ca.error(e))?);
+        let verifier = Verifier::new(roots, revocations).map_err(|e| files.ca.error(e))?;
+        let verifier = Arc::new(verifier.for_holder_of(&chain[0]));
         let identity =
             Identity::of_certificate(&chain[0].der).map_err(|e| files.certificate.error(e))?;
         let ders: Vec<_> = chain.iter().map(|certificate| certificate.der.clone()).collect();
@@ -164,12 +166,17 @@ impl Material {
     pub(super) fn blame(&self, error: &Error) -> LoadError {
         let reason = match error {
             Error::InvalidCertificate(CertificateError::Revoked) => "it has been revoked",
-            Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => "it has expired",
+            Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
+                "it has expired, or this host's clock is ahead"
+            }
+            Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }) => {
+                "it is not valid yet, or this host's clock is behind"
+            }
             Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
                 "it was not issued by a CA in ca-cert.pem"
             }
             other => return self.files.certificate.error(other),
         };
-        self.files.certificate.error(reason)
+        LoadError { is_out_of_date: is_out_of_date(error), ..self.files.certificate.error(reason) }
     }
 }

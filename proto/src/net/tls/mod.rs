@@ -7,6 +7,7 @@
 mod cache;
 mod certificate;
 mod credentials;
+mod disputes;
 mod gate;
 pub mod grpc;
 mod identity;
@@ -18,6 +19,7 @@ pub mod renewal;
 mod revocations;
 mod stream;
 mod subscription;
+mod validity;
 mod verifier;
 
 use std::{
@@ -27,6 +29,7 @@ use std::{
 };
 
 pub use credentials::{Credentials, Expiry, Mode};
+pub use disputes::dispute_dates;
 pub use identity::{Caller, Identity, Role};
 pub use material::{CA_FILE, CRL_FILE, key_pair_files};
 pub use stream::{Stream, Transport};
@@ -36,8 +39,9 @@ pub use subscription::{Subscriber, Subscription};
 pub mod pki {
     pub use super::{
         certificate::{Certificate, serial_number},
-        lineage::{BACKDATE_SECONDS, ISSUER_NAME, Line, Terms},
+        lineage::{ISSUER_NAME, Line, Terms},
         revocations::{List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
+        validity::{BACKDATE_SECONDS, Validity},
         verifier::Verifier,
     };
 }
@@ -59,6 +63,14 @@ pub struct LoadError {
     pub path: PathBuf,
     /// What is wrong with it.
     pub reason: String,
+    /// Whether the certificate has expired or is not valid yet, which may also be the fault of this host's clock.
+    pub is_out_of_date: bool,
+}
+
+impl LoadError {
+    fn new(path: PathBuf, reason: String) -> Self {
+        Self { path, reason, is_out_of_date: false }
+    }
 }
 
 /// Whether a process, thread or client has chosen its credentials.

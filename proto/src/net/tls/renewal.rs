@@ -14,12 +14,10 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{
-    CA_FILE, Credentials, Role, certificate::Certificate, credentials::now_seconds, key_pair_files,
-    lineage::Line,
-};
+use super::{CA_FILE, Credentials, Role, certificate::Certificate, key_pair_files, lineage::Line};
 use crate::{
     atomic_file::{self, Options, Temporary},
+    clock::now_seconds,
     meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc::{self, certificates_client::CertificatesClient},
 };
@@ -32,7 +30,16 @@ const TIMEOUTS: CallTimeouts =
 /// Reports are repeated, because a restore of the metadata loses the recent ones.
 const REPORT_INTERVAL: Duration = Duration::from_mins(10);
 /// The pause after a failure doubles from a second up to this, or up to a thirtieth of a short lifetime.
-const RETRY_SECONDS_MAX: i64 = 60;
+const RETRY_SECONDS_MAX: i64 = 10;
+
+/// Why a certificate is renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// An operator has asked for it.
+    Requested,
+    /// It is due by this host's clock. The meta leader refuses unless its own clock agrees.
+    Due,
+}
 
 /// A certificate file as it was read.
 pub struct CertificateFile {
@@ -69,7 +76,7 @@ impl CertificateFile {
     fn is_due(&self) -> bool {
         let leaf = &self.chain[0];
         let percent_left = 50 + i64::from(leaf.serial.last().map_or(0, |byte| byte % 11));
-        leaf.until - now_seconds() <= leaf.lifetime_seconds() * percent_left / 100
+        leaf.validity().is_due(now_seconds(), percent_left)
             && leaf.is_renewable()
             && !self.is_link()
     }
@@ -119,16 +126,18 @@ impl CertificateFile {
         file.replace(&authorities.iter().map(Certificate::pem).collect::<String>())
     }
 
+    /// Without a `renewal`, only reports that the certificate is in use.
     async fn send(
         &self,
         meta: &MetaClient,
         users: &BTreeSet<String>,
-        report_only: bool,
+        renewal: Option<Occasion>,
     ) -> Result<rpc::CertificateChain, MetaError> {
         let request = rpc::RenewCertificateRequest {
             chain: self.chain.iter().map(Certificate::pem).collect(),
             users: users.iter().cloned().collect(),
-            report_only,
+            report_only: renewal.is_none(),
+            only_if_due: renewal == Some(Occasion::Due),
         };
         let call = |channel| {
             let request = request.clone();
@@ -142,12 +151,13 @@ impl CertificateFile {
         self,
         credentials: &Credentials,
         meta: &MetaClient,
+        occasion: Occasion,
     ) -> Result<Certificate, RenewalError> {
         // Check write access first, because a renewal that cannot be stored would only grow the Raft log.
         rustix::fs::access(self.directory(), rustix::fs::Access::WRITE_OK)
             .map_err(io::Error::from)?;
         let rpc::CertificateChain { pem, trusted } =
-            self.send(meta, &credentials.users(), false).await?;
+            self.send(meta, &credentials.users(), Some(occasion)).await?;
         let renewed = Certificate::parse_chain(pem.as_bytes()).unwrap_or_default();
         credentials.verify(&renewed).map_err(RenewalError::Unusable)?;
         if renewed[0].key != self.chain[0].key {
@@ -200,7 +210,8 @@ impl Renewer {
             self.report(file, meta).await;
         }
         files.retain(CertificateFile::is_due);
-        let Some(lifetime) = files.iter().map(|file| file.chain[0].lifetime_seconds()).min() else {
+        let Some(lifetime) = files.iter().map(|file| file.chain[0].validity().lifetime).min()
+        else {
             self.retry_at = None;
             self.pause_seconds = 0;
             return self.credentials.set_renewal_failure(String::new());
@@ -211,7 +222,7 @@ impl Renewer {
         let mut failure = None;
         for file in files {
             let path = file.path.display().to_string();
-            match file.renew(&self.credentials, meta).await {
+            match file.renew(&self.credentials, meta, Occasion::Due).await {
                 Ok(_) => tracing::info!(path, "renewed a certificate"),
                 Err(error) => failure = Some(format!("cannot renew {path}: {error}")),
             }
@@ -236,7 +247,7 @@ impl Renewer {
         if last.is_some_and(|(at, sent)| at.elapsed() < REPORT_INTERVAL && *sent == users) {
             return;
         }
-        if !file.send(meta, &users, true).await.is_err_and(|error| error.is_transient()) {
+        if !file.send(meta, &users, None).await.is_err_and(|error| error.is_transient()) {
             self.reported.insert(line, (Instant::now(), users));
         }
     }

@@ -13,6 +13,7 @@ use tokio::{
 
 use super::{Credentials, Role, renewal::Renewer, revocations::Revocations};
 use crate::{
+    clock, host_name,
     meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc::{self, revocations_client::RevocationsClient},
 };
@@ -157,8 +158,9 @@ impl Follower {
     /// Returns whether the cluster's lists are new to this process.
     async fn sync(&mut self, report_as: Option<Subscriber>) -> Result<bool, MetaError> {
         let process = report_as.map(|subscriber| rpc::ProcessReport {
-            host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            host: host_name::current(),
             pid: std::process::id(),
+            wall_ms: clock::now_ms(),
             is_gateway: subscriber == Subscriber::Gateway,
             tls: Some(rpc::TlsHealth { published_hash: self.hash, ..self.credentials.health() }),
             clients: self.credentials.client_certificates(),

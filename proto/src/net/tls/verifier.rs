@@ -1,6 +1,6 @@
 //! Decides whether a peer's certificate chain is valid.
 
-use std::{iter, sync::Arc};
+use std::{iter, sync::Arc, time::Duration};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
@@ -14,7 +14,9 @@ use rustls::{
     },
 };
 
-use super::{Identity, Role, certificate::Certificate, revocations::Revocations};
+use super::{
+    Identity, Role, certificate::Certificate, revocations::Revocations, validity::verification_time,
+};
 
 /// Checks chains against the trusted CAs, the clock and the revocation lists.
 ///
@@ -24,6 +26,8 @@ pub struct Verifier {
     paths: Arc<dyn ClientCertVerifier>,
     pub(super) roots: Vec<Certificate>,
     pub(super) revocations: Revocations,
+    /// The start of the verifying process's own certificate, or 0.
+    own_from: i64,
 }
 
 impl Verifier {
@@ -40,7 +44,12 @@ impl Verifier {
         let paths = WebPkiClientVerifier::builder_with_provider(store.into(), provider())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
-        Ok(Self { paths, revocations: revocations.with_authorities(&roots), roots })
+        Ok(Self { paths, revocations: revocations.with_authorities(&roots), roots, own_from: 0 })
+    }
+
+    /// Uses the process's `own` certificate as evidence of the time, in case the clock is behind.
+    pub(super) fn for_holder_of(self, own: &Certificate) -> Self {
+        Self { own_from: own.from, ..self }
     }
 
     /// Checks a certificate, which is followed by its intermediate CAs.
@@ -107,10 +116,13 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.paths.verify_client_cert(leaf, intermediates, now)?;
         let ders = iter::once(&leaf[..]).chain(intermediates.iter().map(|der| &der[..]));
         let chain: Option<Vec<_>> = ders.map(Certificate::parse).collect();
-        if self.revocations.revokes(&chain.ok_or(CertificateError::BadEncoding)?) {
+        let chain = chain.ok_or(CertificateError::BadEncoding)?;
+        let at = verification_time(&chain, now.as_secs().cast_signed(), self.own_from);
+        let at = UnixTime::since_unix_epoch(Duration::from_secs(at.cast_unsigned()));
+        let verified = self.paths.verify_client_cert(leaf, intermediates, at)?;
+        if self.revocations.revokes(&chain) {
             return Err(CertificateError::Revoked.into());
         }
         Ok(verified)
