@@ -48,6 +48,7 @@ struct LatestReport {
     first: Millis,
     last: Millis,
     tls: TlsHealth,
+    wall_ms: u64,
 }
 
 /// Reports by service and process id.
@@ -71,7 +72,7 @@ impl Processes {
             self.pruned = now;
             self.reports.retain(|_, heard| now.saturating_sub(heard.last) < FORGOTTEN_MS);
         }
-        let ProcessReport { mut host, pid, is_gateway, tls, clients } = report;
+        let ProcessReport { mut host, pid, is_gateway, tls, clients, wall_ms } = report;
         // A message of any size would otherwise stay in memory.
         let is_bounded = |client: &PresentedCertificate| client.encoded_len() <= TEXT_BYTES_MAX;
         let clients = clients.into_iter().filter(is_bounded);
@@ -90,7 +91,14 @@ impl Processes {
         if first.is_some() || self.reports.len() < PROCESSES_MAX {
             self.reports.insert(
                 key,
-                LatestReport { certificate, clients, first: first.unwrap_or(now), last: now, tls },
+                LatestReport {
+                    certificate,
+                    clients,
+                    first: first.unwrap_or(now),
+                    last: now,
+                    tls,
+                    wall_ms,
+                },
             );
         }
     }
@@ -182,6 +190,13 @@ impl Processes {
     /// The hosts of the processes that are [locked out](Self::locked_out).
     pub(crate) fn locked_out_hosts(&self) -> impl Iterator<Item = &str> {
         self.expired.keys().map(|service| service.host.as_str())
+    }
+
+    /// The host and the Unix time in the latest report of each running process.
+    pub(crate) fn clocks(&self, now: Millis) -> Vec<(String, u64)> {
+        let running =
+            self.reports.iter().filter(|(_, heard)| now.saturating_sub(heard.last) < SILENT_MS);
+        running.map(|((service, _), heard)| (service.host.clone(), heard.wall_ms)).collect()
     }
 
     /// The hosts from which a process has reported.
