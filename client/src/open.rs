@@ -102,10 +102,13 @@ impl Intent {
 /// The meta leader's options if the volume has another holder. These permissions combine, and the client only
 /// forwards them. Without any, the attach is refused.
 #[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent permissions")]
 pub(crate) struct Conflicts {
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
     pub(crate) take_over_after: Option<Duration>,
+    /// Replaces a gateway whose host is dead.
+    pub(crate) take_over_dead: bool,
     pub(crate) accepts_handover: bool,
 }
 
@@ -277,7 +280,7 @@ impl Open {
     }
 
     /// Fences conflicting holders on any host once the meta leader has not heard them for `silence`, and for at least
-    /// 6 seconds. Time without a leader does not count.
+    /// 6 seconds. Time without a leader does not count, and a holder whose requests the chunkservers report is not silent.
     ///
     /// If at most 20 seconds are missing, the open waits for them, and fails at the holder's next heartbeat.
     #[must_use]
@@ -455,8 +458,13 @@ impl Open {
             Intent::Standby(role) => asked.set_standby_role(*role),
             Intent::New | Intent::Adopt(_) | Intent::Resumable(_) => {}
         }
-        let Conflicts { take_over, take_over_own, take_over_after, accepts_handover } =
-            self.conflicts;
+        let Conflicts {
+            take_over,
+            take_over_own,
+            take_over_after,
+            take_over_dead,
+            accepts_handover,
+        } = self.conflicts;
         let mode = match self.mode {
             Mode::Exclusive => rpc::AttachMode::Exclusive,
             Mode::Shared => rpc::AttachMode::Shared,
@@ -478,6 +486,7 @@ impl Open {
             take_over_own,
             take_over_after_ms: take_over_after
                 .map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)),
+            take_over_dead,
             accepts_handover,
             reads_snapshots: true,
             sends_heartbeats: true,

@@ -47,7 +47,7 @@ enum FileSystemName {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DriverFlag {
-    /// Block device driver [default: nbd if its module is loaded, otherwise fuse]
+    /// Block device driver [default: nbd if its module is loaded, except in a container; otherwise fuse]
     #[arg(long, value_enum)]
     driver: Option<DriverName>,
 }

@@ -75,7 +75,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
             Failure::new(Code::Usage, why).hint("give --take-over=own or --take-over-after")
         );
     }
-    check_silence(file.take_over_after)?;
+    check_silence(file.take_over_after.and_then(|limit| limit.0))?;
     let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
     let template = file.export_all.then(|| library_export(template));
     if file.meta.is_empty() {
@@ -198,9 +198,11 @@ async fn serve(
     if on_demand {
         gateway = gateway.on_demand();
     }
-    if let Some(silence) = take_over_after {
-        gateway = gateway.take_over_after(silence.0);
-    }
+    gateway = match take_over_after.map(|limit| limit.0) {
+        Some(Some(silence)) => gateway.take_over_after(silence.0),
+        Some(None) => gateway.keep_silent_holders(),
+        None => gateway,
+    };
     if let Some(directory) = state {
         gateway = gateway.state_directory(directory);
     }

@@ -519,3 +519,46 @@ fn a_silent_host_is_taken_over_but_not_after_an_outage_or_by_a_stopped_gateway()
     old.write(0, &[9; 4096], true).expect_err("INV-FENCE");
     new.run("read -P 2 0 4k");
 }
+
+#[test]
+fn by_default_a_dead_host_is_taken_over_but_not_a_stopped_gateway_with_a_guest() {
+    let Some(site) = Site::start(1) else { return };
+    let shell = &site.shell;
+    shell.run("tidewater volume create w --size 1MiB --replicas 1");
+    let start = |name: &str, flags: &str| {
+        let gateway = shell.start(&format!(
+            "tidewater gateway run --export-all --unix {name} --instance {name} {flags} 2>{name}.log"
+        ));
+        let socket = site.cluster.directory().join(name);
+        let connect =
+            || std::os::unix::net::UnixStream::connect(&socket).map_err(|e| e.to_string());
+        wait_until("the gateway", LIMIT, connect).unwrap();
+        gateway
+    };
+    let mut upgraded = start("c", "");
+    let _waiting = shell.start(
+        "stdbuf -oL qemu-io -f raw -c 'write 0 4k' -c 'sleep 600000' 'nbd+unix:///w?socket=c' >out",
+    );
+    shell.await_code("grep -q ^wrote out", 0);
+    // A gateway that stops waits only briefly for the leader.
+    while !upgraded.stop().success() || shell.code_of("grep -q reserved c.log") != Some(0) {
+        upgraded = start("c", "");
+    }
+
+    let dead = site.gateway(A, "--export-all");
+    let mut old = site.boot(A).expect("the volume is free");
+    old.run("write -f -P 1 0 4k");
+    drop(dead);
+    let _gateways = [site.gateway(B, "--export-all"), start("d", "--take-over-after never")];
+    shell.await_code("sleep 1; (tidewater health || true) | grep 'holds volume \"v\"'", 0);
+    shell.run("sleep 3");
+    assert_eq!(shell.code_of("qemu-io -f raw -c flush 'nbd+unix:///v?socket=d'"), Some(1));
+
+    let new =
+        wait_until("the take-over", LIMIT, || site.boot(B).ok_or_else(|| "refused".to_owned()));
+    let mut new = new.unwrap();
+    NbdClient::connect(site.addresses[B], "w", LIMIT).expect_err("its guest is waiting");
+    let _returned = site.gateway(A, "--export-all");
+    assert!(old.ask("write -P 9 0 4k").contains("failed"), "INV-CONTINUITY");
+    new.run("read -P 1 0 4k");
+}

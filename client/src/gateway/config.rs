@@ -34,7 +34,7 @@ pub(crate) struct Settings {
     pub(super) template: Option<ExportConfig>,
     /// Whether the configured exports are attached on demand too.
     pub(super) is_on_demand: bool,
-    pub(super) take_over_after: Option<Duration>,
+    pub(super) silent_holders: SilentHolders,
     pub(super) state_directory: Option<PathBuf>,
     pub(super) key_directory: Option<PathBuf>,
     pub(super) admits_several_clients: bool,
@@ -44,6 +44,17 @@ pub(crate) struct Settings {
     pub(super) on_resize: ReconnectOnResize,
     /// The program whose exports are attributed to virtual machines.
     pub(super) placeholder: Option<String>,
+}
+
+/// Selects the holders without heartbeats that a gateway fences.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum SilentHolders {
+    /// Gateways whose hosts the meta leader finds dead.
+    #[default]
+    OnDeadHosts,
+    /// Any holder, after this much silence.
+    After(Duration),
+    Never,
 }
 
 /// Selects the clients whose connections are closed when their volume has grown.

@@ -154,10 +154,18 @@ impl Gateway {
     }
 
     /// Sets [`Open::take_over_after`](crate::Open::take_over_after) for attaching a volume at start-up, at a
-    /// reload, or for a waiting client.
+    /// reload, or for a waiting client. By default, the gateway fences only another gateway whose host has been dead for
+    /// 30 seconds.
     #[must_use]
     pub fn take_over_after(mut self, silence: Duration) -> Self {
-        self.settings.take_over_after = Some(silence);
+        self.settings.silent_holders = config::SilentHolders::After(silence);
+        self
+    }
+
+    /// Fences no holder for its silence, even if its host is dead.
+    #[must_use]
+    pub fn keep_silent_holders(mut self) -> Self {
+        self.settings.silent_holders = config::SilentHolders::Never;
         self
     }
 

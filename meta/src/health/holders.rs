@@ -4,6 +4,7 @@
 //! Silence counts only while this leader could have heard a heartbeat. A new term, a stall or a loss of quorum
 //! starts a full grace period for every holder.
 
+mod activity;
 #[cfg(test)]
 mod tests;
 
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::SessionId;
 
+use self::activity::Activity;
 use crate::{
     fleet::Millis,
     state::{
@@ -27,7 +29,7 @@ pub(crate) const LATE_AFTER: Millis = 6_000;
 /// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
 pub(crate) const EXPIRE_AFTER: Millis = 12_000;
 /// Silence after which the holder of a non-expiring attachment is reported as dead.
-const DEAD_AFTER: Millis = 30_000;
+pub(crate) const DEAD_AFTER: Millis = 30_000;
 /// A longer gap between two reviews means that the leader was stalled or cut off.
 const STALL: Millis = 3_000;
 
@@ -57,6 +59,7 @@ pub(crate) struct Holders {
     temporary: BTreeMap<SnapshotKey, Millis>,
     /// The sessions that have reported lost writes.
     pub(crate) lost_writes: BTreeSet<SessionId>,
+    activity: Activity,
 }
 
 impl Holders {
@@ -95,6 +98,36 @@ impl Holders {
     /// Like [`age`](Self::age), but counts only the time in which this leader could have heard a heartbeat.
     pub(crate) fn silence(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
         self.age(term, row, now).map(|age| age.min(self.listened(now)))
+    }
+
+    /// The other signs of life in `term`, for recording them.
+    pub(crate) fn activity(&mut self, term: u64, now: Millis) -> &mut Activity {
+        self.lead(term, now);
+        &mut self.activity
+    }
+
+    /// Like [`silence`](Self::silence), but a request that a chunkserver has reported also ends it.
+    pub(crate) fn idleness(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
+        let silence = self.silence(term, row, now)?;
+        Some(self.activity.unused_for(row.session, now).map_or(silence, |time| time.min(silence)))
+    }
+
+    /// Whether `row` is a gateway's exclusive attachment, and nothing suggests that its host still runs.
+    pub(crate) fn is_on_dead_host(
+        &self,
+        state: &ClusterState,
+        term: u64,
+        row: &AttachmentRow,
+        now: Millis,
+    ) -> bool {
+        // Other holders, such as a pod's mount, have their own rules for a lost host.
+        let has_tenure = state.volumes.get(&row.volume).is_some_and(|volume| volume.tenure != 0);
+        row.mode == AttachMode::Exclusive
+            && has_tenure
+            && self.idleness(term, row, now).is_some_and(|idle| idle >= DEAD_AFTER)
+            && !self.locked_out.contains(&row.holder.host)
+            && !self.activity.is_kept(row.session, now)
+            && self.activity.covers(state, row.volume, now)
     }
 
     /// For how long this node has led without a stall.
@@ -145,6 +178,7 @@ impl Holders {
         if !self.heard.keys().eq(state.attachments.keys()) {
             self.heard.retain(|session, _| state.attachments.contains(session));
             self.confirmed.retain(|session| state.attachments.contains(session));
+            self.activity.prune(state);
             for row in
                 state.attachments.values().filter(|row| row.liveness != Liveness::Unmonitored)
             {

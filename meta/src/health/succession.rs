@@ -19,6 +19,8 @@ pub(crate) struct Claim {
     pub(crate) running: Vec<String>,
     /// The silence after which the client replaces any holder.
     pub(crate) take_over_after: Option<Millis>,
+    /// Whether the client replaces a gateway whose host is dead.
+    pub(crate) take_over_dead: bool,
 }
 
 /// What is known about a holder.
@@ -94,7 +96,7 @@ mod tests {
             process: Some(process(["m", "boot", "own"])),
             ended: vec!["dead".into()],
             running: vec!["paused".into()],
-            take_over_after: None,
+            ..Claim::default()
         };
         let heard = Some(EXPIRE_AFTER - 1);
         let silent = Some(EXPIRE_AFTER);

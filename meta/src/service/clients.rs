@@ -2,13 +2,16 @@
 
 use tidewater_proto::{
     feature_level::RELEASE_0_5,
-    ids::VolumeId,
+    ids::{SessionId, VolumeId},
     rpc::{self, ClientState},
 };
 
 use super::{access, keys};
 use crate::{
     consensus::{Consensus, Reply},
+    fleet::Millis,
+    health::holders::DEAD_AFTER,
+    reports::Clients,
     state::{
         ClusterState,
         clients::{Mark, Op, Stage, Update},
@@ -19,15 +22,19 @@ use crate::{
 
 /// Bounds the work of one request. A gateway sends far fewer marks.
 const CHANGES_MAX: usize = 2_048;
+/// Time for a gateway that was stopped under a running guest to return. It equals the guests' usual reconnect delay.
+const RESTART_TIME: Millis = 600_000;
 
 pub(super) async fn sync_clients(
     consensus: &Consensus,
+    clients: &Clients,
     request: rpc::SyncClientsRequest,
 ) -> Reply<rpc::SyncClientsReply> {
     if request.marks.len() + request.removed.len() > CHANGES_MAX {
         return Err(Rejected::invalid(format!("more than {CHANGES_MAX} marks")).into());
     }
-    consensus.authoritative().await?;
+    let term = consensus.authoritative().await?;
+    keep_session(consensus, clients, term, &request);
     let name = request.volume.clone();
     let update = parse(request, consensus.wall_ms());
     let (is_accepted, is_change) = {
@@ -43,6 +50,22 @@ pub(super) async fn sync_clients(
     Ok(rpc::SyncClientsReply { is_accepted, marks: describe(state, &name), tenure, token })
 }
 
+/// Keeps the gateway's silent attachment from counting as that of a dead host.
+fn keep_session(
+    consensus: &Consensus,
+    clients: &Clients,
+    term: u64,
+    request: &rpc::SyncClientsRequest,
+) {
+    let view = consensus.view();
+    let Some(row) = view.state.attachments.get(&SessionId(request.kept_session)) else { return };
+    if access::program().is_none_or(|program| program.may_use(view.state.volume_name(row.volume))) {
+        let now = consensus.now();
+        let time = if request.is_stopping { RESTART_TIME } else { DEAD_AFTER };
+        clients.holders().activity(term, now).keep(row.session, now + time);
+    }
+}
+
 /// A read-only grant stores no marks, because they could lock the volume's writers out.
 fn accepts_marks(state: &ClusterState, name: &str) -> bool {
     let volume = keys::labelled(state, name).map_or(name, |id| state.volume_name(id));
@@ -51,7 +74,7 @@ fn accepts_marks(state: &ClusterState, name: &str) -> bool {
 }
 
 fn parse(request: rpc::SyncClientsRequest, now_ms: u64) -> Update {
-    let rpc::SyncClientsRequest { volume, marks, removed } = request;
+    let rpc::SyncClientsRequest { volume, marks, removed, .. } = request;
     let replaced = marks.iter().map(|mark| mark.replaces).filter(|&id| id != 0).collect();
     let parse_mark = |mark: rpc::ClientMark| Mark {
         stage: if mark.state() == ClientState::Current { Stage::Recorded } else { Stage::Stale },

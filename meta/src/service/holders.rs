@@ -43,7 +43,7 @@ unary_service! {
     create_temporary_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
     release_snapshot(consensus; SnapshotRequest) -> Empty;
     report_mount(consensus, clients; MountReport) -> Empty;
-    sync_clients(consensus; SyncClientsRequest) -> SyncClientsReply in clients;
+    sync_clients(consensus, clients; SyncClientsRequest) -> SyncClientsReply in clients;
     list_clients(consensus; ListClientsRequest) -> ListClientsReply in clients;
     forget_client(consensus; ForgetClientRequest) -> Empty in clients;
 }

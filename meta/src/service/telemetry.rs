@@ -15,7 +15,7 @@ use super::{unary_service, wire::actor};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     predictor::Predictor,
-    reports::Fleet,
+    reports::{Clients, Fleet},
     state::{
         ClusterState,
         command::Command,
@@ -34,7 +34,7 @@ const ROUND_TRIP_ROWS_MAX: usize = 10_000;
 
 unary_service! {
     telemetry_server::Telemetry, telemetry_server::TelemetryServer<Service>;
-    report_server(consensus, telemetry; ServerReport) -> Empty;
+    report_server(consensus, clients, telemetry; ServerReport) -> Empty;
     report_resources(consensus, telemetry; ResourceReport) -> ResourceReportReply;
     report_round_trips(consensus, telemetry; RoundTripReport) -> RoundTripReportReply;
     relay_report(consensus, telemetry; RelayedReport) -> Empty;
@@ -48,10 +48,16 @@ unary_service! {
 #[expect(clippy::unused_async, reason = "the service awaits every handler")]
 async fn report_server(
     consensus: &Consensus,
+    clients: &Clients,
     telemetry: &Telemetry,
     report: rpc::ServerReport,
 ) -> Reply<rpc::Empty> {
     consensus.check_leads()?;
+    if let Some(term) = consensus.led_term() {
+        let view = consensus.view();
+        let now = consensus.now();
+        clients.holders().activity(term, now).record(&view.state, &report, now);
+    }
     telemetry::accept(consensus, telemetry, Report::Server(report));
     Ok(rpc::Empty {})
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use serde::{Deserialize, Serialize};
 use tidewater_proto::units::Span;
 
-use super::{Count, TlsFile, TopologyFile};
+use super::{Count, SilenceLimit, TlsFile, TopologyFile};
 
 /// `tidewater gateway run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
@@ -70,9 +70,9 @@ pub struct GatewayFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub on_demand: bool,
-    /// Take a volume over from any holder that has been silent for this long, at least 6s (default never)
+    /// Take a volume over from any holder that has been silent for this long, at least 6s, or `never` (default: only from a gateway whose host has been dead for 30s)
     #[arg(long, value_name = "DURATION")]
-    pub take_over_after: Option<Span>,
+    pub take_over_after: Option<SilenceLimit>,
     /// Limit each exclusive volume to one client, which may use several connections (default true)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub one_client: Option<bool>,

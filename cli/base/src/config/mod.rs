@@ -11,6 +11,7 @@ mod lenient;
 mod meta;
 #[cfg(feature = "servers")]
 mod meta_server;
+mod silence;
 mod tls;
 
 pub use access::{check_plaintext, group_id, install_users};
@@ -21,6 +22,7 @@ pub use count::Count;
 pub use file::{read, read_text};
 pub use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
 pub use meta::{HistoryName, MetaFile};
+pub use silence::SilenceLimit;
 pub use tls::{TlsFile, TlsModeName};
 
 use crate::failure::{Code, Failure};

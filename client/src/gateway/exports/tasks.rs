@@ -15,7 +15,7 @@ use super::{catalog::Reply, handle::ExportHandle, leftover::Leftover, loops::Loo
 use crate::{
     cluster::Cluster,
     gateway::{
-        config::{ExportConfig, Settings, TakeOver},
+        config::{ExportConfig, Settings, SilentHolders, TakeOver},
         error::GatewayError,
         metrics::GatewayMetrics,
         state::{ExportRecord, StateStore},
@@ -58,7 +58,7 @@ pub(crate) struct Tasks<'a> {
 }
 
 impl Tasks<'_> {
-    /// Attaches an export beside the `others`. `take_over_after` applies only if it `may_fence_silent` holders.
+    /// Attaches an export beside the `others`. [`SilentHolders`] applies only if it `may_fence_silent` holders.
     pub(super) async fn open(
         self,
         config: ExportConfig,
@@ -104,7 +104,14 @@ impl Tasks<'_> {
         open.io.threads = settings.volume_threads;
         open.io.copy_guard = CopyGuard::BothSides;
         open = settings.key_directory.iter().fold(open, Open::key_directory);
-        open.conflicts.take_over_after = settings.take_over_after.filter(|_| may_fence_silent);
+        match if may_fence_silent { settings.silent_holders } else { SilentHolders::Never } {
+            // A reader does not need the volume to itself, and a shared writer is no guest that has lost its host.
+            SilentHolders::OnDeadHosts => {
+                open.conflicts.take_over_dead = export.mode == Mode::Exclusive
+            }
+            SilentHolders::After(silence) => open = open.take_over_after(silence),
+            SilentHolders::Never => {}
+        }
         // If this host was announced, the leader attaches it beside the holder instead of reporting a conflict.
         open = open.accepting_handover().failing_after_loss();
         let (version, was_held) = store.read(export.name(), |r| (r.version.clone(), r.is_held));

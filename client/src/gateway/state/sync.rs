@@ -4,7 +4,7 @@
 //! reaches the leader one commit later.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::{Rc, Weak},
     time::Duration,
@@ -37,6 +37,7 @@ pub(super) struct Backlog {
     changed: RefCell<BTreeSet<String>>,
     has_changed: Notify,
     failed: RefCell<BTreeSet<String>>,
+    is_stopping: Cell<bool>,
     /// Orders the exchanges of each export.
     turns: RefCell<BTreeMap<String, Weak<Mutex<()>>>>,
 }
@@ -66,7 +67,12 @@ impl StateStore {
     ) -> Result<rpc::SyncClientsReply, MetaError> {
         let turn = self.backlog.turn(export);
         let _turn = turn.lock().await;
-        let request = self.read(export, |record| record.request(volume));
+        let is_stopping = self.backlog.is_stopping.get();
+        let request = self.read(export, |record| rpc::SyncClientsRequest {
+            kept_session: record.kept_session(is_stopping).unwrap_or(0),
+            is_stopping,
+            ..record.request(volume)
+        });
         // Mark the exchange as failed in advance, so that it is also retried if the caller drops this future.
         if !request.marks.is_empty() || !request.removed.is_empty() {
             self.backlog.failed.borrow_mut().insert(export.to_owned());
@@ -76,6 +82,9 @@ impl StateStore {
             async move { AttachmentsClient::new(channel).sync_clients(request).await }
         };
         let reply = shared_meta::client(&self.endpoints)?.call_service(timeouts, call).await?;
+        if is_stopping && request.kept_session != 0 {
+            tracing::info!(export, "the volume stays reserved for a client that may reconnect");
+        }
         if self.with_record(export, |record| record.merge(&request, &reply)) {
             self.update(export, |_| ());
         }
@@ -111,6 +120,15 @@ impl StateStore {
         exports.for_each_concurrent(EXCHANGES_MAX, sync).await;
     }
 
+    /// Queues the exports whose silent attachments the leader must not take for those of a dead host.
+    fn add_kept(&self) {
+        for (export, record) in &*self.records.borrow() {
+            if record.kept_session(self.backlog.is_stopping.get()).is_some() {
+                self.backlog.changed.borrow_mut().insert(export.clone());
+            }
+        }
+    }
+
     /// Sends every change to the leader, for as long as the gateway runs.
     pub(crate) async fn keep_in_sync(self: Rc<Self>) {
         // The earlier run may have been killed before it sent a change.
@@ -124,6 +142,7 @@ impl StateStore {
                 () = self.backlog.has_changed.notified() => {}
                 _ = retry.tick() => {
                     self.prune_all();
+                    self.add_kept();
                     self.backlog.changed.borrow_mut().extend(self.backlog.failed.take());
                 }
             }
@@ -133,6 +152,8 @@ impl StateStore {
 
     /// Sends the last changes at a shutdown, unless the leader takes too long.
     pub(crate) async fn flush(&self) {
+        self.backlog.is_stopping.set(true);
+        self.add_kept();
         self.backlog.changed.borrow_mut().extend(self.backlog.failed.take());
         timeout(WAIT_MAX, self.sync_changed()).await.unwrap_or_default();
     }

@@ -2,6 +2,8 @@
 //! Decides the leader's response to an attach request: a command, a wait, a probe or a refusal.
 
 #[cfg(test)]
+mod dead_hosts;
+#[cfg(test)]
 mod tests;
 
 use tidewater_proto::ids::{SessionId, Token};
@@ -174,7 +176,13 @@ fn judge_predecessors(request: &Request, facts: &Facts<'_>) -> Predecessors {
         let by_name =
             if is_own { claim.judge(row.process.as_deref(), silence) } else { Fate::Kept };
         let contested = live.filter(|_| conflict(row, attach.mode, attach.terms.excludes_writers));
-        let by_silence = claim.judge_silence(contested.and(silence));
+        // The source of an announced migration has a running guest, even if its gateway is down.
+        let may_take_over = claim.take_over_dead && contested.is_some() && !is_in_handover;
+        let by_silence = if may_take_over && holders.is_on_dead_host(state, term, row, now) {
+            Fate::Gone
+        } else {
+            claim.judge_silence(contested.and(holders.idleness(term, row, now)))
+        };
         match (by_name, by_silence) {
             (Fate::Gone, _) => found.own.push(row.session),
             (Fate::Ask(key), _) => found.to_probe.push(key),

@@ -118,13 +118,16 @@ impl Request {
             ended: request.ended_processes,
             running: request.running_processes,
             take_over_after: request.take_over_after_ms,
+            take_over_dead: request.take_over_dead,
         };
         Ok(Self { intent, access, attach, claim, waited: request.waited_ms })
     }
 
     /// Whether the client asks to replace holders that are gone: its own earlier runs, or any silent holder.
     pub(super) fn replaces_predecessors(&self) -> bool {
-        self.attach.take_over_own || self.claim.take_over_after.is_some()
+        self.attach.take_over_own
+            || self.claim.take_over_after.is_some()
+            || self.claim.take_over_dead
     }
 
     /// A forced take-over ends every conflicting attachment, and a snapshot's reader conflicts with none.

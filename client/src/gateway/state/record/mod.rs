@@ -69,6 +69,9 @@ struct Entry {
     /// Whether the open connection may come from a client other than the interrupted one.
     #[serde(skip)]
     lasts: bool,
+    /// Whether a connection of the client has ended in this run of the gateway.
+    #[serde(skip)]
+    has_disconnected: bool,
 }
 
 /// Why an entry has no connection. Only a client that was cut off keeps its volume attached, or excludes others.
@@ -103,6 +106,7 @@ impl Entry {
             absence: Absence::CutOff,
             connection: None,
             lasts: false,
+            has_disconnected: false,
         }
     }
 
@@ -256,6 +260,16 @@ impl ExportRecord {
         self.entries.iter().any(|entry| entry.may_resume() && entry.client.is_process())
     }
 
+    /// The attachment that sends no heartbeats although its client may be running, because the gateway itself has cut
+    /// that client off: now, if it `is_stopping`, or in an earlier run. A running gateway stays attached for a process.
+    pub(super) fn kept_session(&self, is_stopping: bool) -> Option<u64> {
+        let may_be_running = |entry: &Entry| {
+            entry.may_resume()
+                && (is_stopping || !entry.has_disconnected && !entry.client.is_process())
+        };
+        self.session.filter(|_| self.is_held && self.entries.iter().any(may_be_running))
+    }
+
     /// Whether a client that is not stale is connected or could resume.
     pub(crate) fn has_clients(&self) -> bool {
         self.entries.iter().any(Entry::is_active)
@@ -384,6 +398,7 @@ impl ExportRecord {
             return;
         };
         entry.connection = None;
+        entry.has_disconnected = true;
         let lasts = std::mem::take(&mut entry.lasts);
         let (mark, client) = (entry.id, entry.client);
         match departure {

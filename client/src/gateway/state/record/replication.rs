@@ -36,6 +36,7 @@ impl ExportRecord {
             volume: volume.to_owned(),
             marks: self.entries.iter().map(describe).collect(),
             removed: self.removed.clone(),
+            ..rpc::SyncClientsRequest::default()
         }
     }
 

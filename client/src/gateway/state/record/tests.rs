@@ -215,3 +215,17 @@ fn a_replacement_adopts_a_client_only_if_no_writer_came_in_between() {
     assert_eq!(record.connect(1, plain(process(1)), false), ConnectionKind::New);
     assert_eq!(record.connect(2, plain(REMOTE), false), ConnectionKind::Stale);
 }
+
+#[test]
+fn a_session_is_kept_only_for_a_client_that_the_gateway_itself_has_cut_off() {
+    let kept =
+        |record: &ExportRecord| [false, true].map(|is_stopping| record.kept_session(is_stopping));
+    for (client, after_restart) in [(REMOTE, Some(7)), (process(1), None)] {
+        let mut record = ExportRecord { session: Some(7), ..cut_off(client) };
+        assert_eq!(kept(&record), [None, Some(7)], "a lost connection may mean a dead host");
+        record = serde_json::from_str(&serde_json::to_string(&record).unwrap()).unwrap();
+        assert_eq!(kept(&record), [after_restart, Some(7)]);
+        record.invalidate();
+        assert_eq!(kept(&record), [None, None]);
+    }
+}
