@@ -47,6 +47,8 @@ pub struct Open {
     pub(crate) snapshot_id: u64,
     pub(crate) excludes_writers: bool,
     pub(crate) expiring: bool,
+    /// The number of leading segments that the open waits for. `None` stands for all segments.
+    needed_segments: Option<u32>,
     pub(crate) intent: Intent,
     pub(crate) conflicts: Conflicts,
     pub(crate) holder: Holder,
@@ -158,6 +160,7 @@ impl Open {
             snapshot_id: 0,
             excludes_writers: false,
             expiring: false,
+            needed_segments: Some(0),
             intent: Intent::New,
             conflicts: Conflicts::default(),
             holder: Holder { host: hostname(), ..Holder::default() },
@@ -310,6 +313,23 @@ impl Open {
         self
     }
 
+    /// Makes the open wait until every segment has fenced the earlier writers, and fail if a segment stays inactive.
+    ///
+    /// By default, the open waits only 3 seconds for an inactive segment, and the requests for that segment wait instead. An
+    /// earlier writer that is cut off together with that segment's replicas may then still write to it, although never after
+    /// this handle's first request there.
+    #[must_use]
+    pub fn needing_all_segments(self) -> Self {
+        Self { needed_segments: None, ..self }
+    }
+
+    /// Makes the open wait for the first segment, without which a file system cannot be mounted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needing_first_segment(self) -> Self {
+        Self { needed_segments: Some(1), ..self }
+    }
+
     /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read.
     #[must_use]
     pub fn excluding_writers(self) -> Self {
@@ -452,7 +472,9 @@ impl Open {
         };
         match &self.intent {
             // The leader copies everything else from the attachment that is resumed.
-            Intent::Resume(_) => return rpc::AttachRequest { resume: true, ..asked },
+            Intent::Resume(_) => {
+                return rpc::AttachRequest { resume: true, needed_segments: Some(0), ..asked };
+            }
             Intent::Continue { tenure, .. } => asked.tenure = Some(*tenure),
             Intent::RollBack(snapshot) => asked.roll_back_to.clone_from(snapshot),
             Intent::Standby(role) => asked.set_standby_role(*role),
@@ -478,6 +500,7 @@ impl Open {
             snapshot_id: self.snapshot_id,
             excludes_writers: self.excludes_writers,
             expiring: self.expiring,
+            needed_segments: self.needed_segments,
             program,
             instance,
             host,

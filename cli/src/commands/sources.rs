@@ -77,7 +77,7 @@ impl Sources {
                     Failure::new(Code::Conflict, message)
                 })?;
                 let options = reader.clone().snapshot(&snapshot.name).tool("tidewater", task);
-                let options = options.expiring().ignoring_limits();
+                let options = options.expiring().needing_all_segments().ignoring_limits();
                 let device =
                     cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
                 opened.push(Opened { volume: volume.clone(), snapshot: snapshot.clone(), device });

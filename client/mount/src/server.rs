@@ -210,6 +210,7 @@ impl Server {
         // The kernel caches blocks and a file system's metadata, which a writer would make stale.
         let excludes_writers = request.read_only || !is_raw;
         let open = if excludes_writers { open.excluding_writers() } else { open };
+        let open = if is_raw { open } else { open.needing_first_segment() };
         let open = if is_movable { open.accepting_handover().refusing_copies() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);

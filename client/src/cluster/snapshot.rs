@@ -284,6 +284,7 @@ impl Cluster {
         self.tls
             .scope(|| Open::read_only().tool("tidewater", name))
             .expiring()
+            .needing_all_segments()
             .ciphertext()
             .ignoring_limits()
             .io_timeout(self.timeouts.total)

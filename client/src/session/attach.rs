@@ -219,6 +219,7 @@ impl<D: Dial> Session<D> {
             direct,
         ));
         router.map.take(&reply.segments, &reply.servers);
+        router.unfenced.learn(&record.name, &attachment, &reply.segments);
         let map = Rc::clone(&router.map);
         let is_lazy = options.io.lazy_watch;
         let watch = map.follow(Rc::clone(&throttle), Arc::clone(&router.reports), is_lazy);

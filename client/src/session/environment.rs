@@ -24,7 +24,7 @@ use crate::offload::Offload;
 /// Timeouts for status and detach calls.
 pub(super) const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
-/// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
+/// Attaching may wait until every primary has acknowledged the token; dead ones are replaced first.
 pub(crate) const ATTACH: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
 /// Token checks time out quickly, because the retry state machine repeats them.

@@ -269,10 +269,11 @@ impl<D: Dial> Layer<D> {
         if self.snapshot().is_some() {
             return Ok(true);
         }
-        if cache.borrow().needs_renewal(self.router().map.now()) {
+        if cache.borrow().needs_renewal(part.segment, self.router().map.now()) {
             Box::pin(self.ask_inherited(cache, part)).await?;
         }
-        Ok(self.expects_inherited(part) && cache.borrow().is_leased(self.router().map.now()))
+        Ok(self.expects_inherited(part)
+            && cache.borrow().is_leased(part.segment, self.router().map.now()))
     }
 
     /// Asks for a lease and the inherited blocks of `part`. Returns `None` if another read is doing so, or if the
@@ -292,7 +293,7 @@ impl<D: Dial> Layer<D> {
         if is_unsupported(&runs) {
             return Ok(None);
         }
-        runs.inspect(|_| cache.borrow_mut().renew(asked)).map(Some)
+        runs.inspect(|_| cache.borrow_mut().renew(part.segment, asked)).map(Some)
     }
 
     /// Fetches the map of a segment that has turned out to inherit data.

@@ -24,14 +24,15 @@ struct Segment {
     /// Until the primary has answered, every block that this session has not written.
     inherited: InheritedMap,
     is_known: bool,
+    /// Until this time, no other session can write to the segment. Another segment's lease would not prove that, because a
+    /// new holder starts without the segments that are cut off.
+    leased_until: BootTime,
 }
 
 #[derive(Default)]
 pub(super) struct InheritedCache {
     segments: BTreeMap<u32, Segment>,
     partial_chunks: usize,
-    /// Until this time, no other session can write to the volume.
-    leased_until: BootTime,
     ask_after: BootTime,
 }
 
@@ -44,12 +45,12 @@ impl InheritedCache {
         self.segments.get(&segment).is_some_and(|s| s.is_known && s.inherited.covers(extent))
     }
 
-    pub(super) fn is_leased(&self, now: BootTime) -> bool {
-        now < self.leased_until
+    pub(super) fn is_leased(&self, segment: u32, now: BootTime) -> bool {
+        self.segments.get(&segment).is_some_and(|segment| now < segment.leased_until)
     }
 
-    pub(super) fn needs_renewal(&self, now: BootTime) -> bool {
-        !self.is_leased(now + LEASE_US / 2)
+    pub(super) fn needs_renewal(&self, segment: u32, now: BootTime) -> bool {
+        !self.is_leased(segment, now + LEASE_US / 2)
     }
 
     /// Whether the caller may ask for a map now. One request runs at a time, and other reads go to their primaries.
@@ -62,8 +63,9 @@ impl InheritedCache {
     }
 
     /// Takes the lease that came with the answer to a request from the time `asked`.
-    pub(super) fn renew(&mut self, asked: BootTime) {
-        self.leased_until = self.leased_until.max(asked + LEASE_US);
+    pub(super) fn renew(&mut self, segment: u32, asked: BootTime) {
+        let segment = self.segment(segment);
+        segment.leased_until = segment.leased_until.max(asked + LEASE_US);
         self.ask_after = 0;
     }
 
@@ -97,6 +99,7 @@ impl InheritedCache {
         self.segments.entry(segment).or_insert_with(|| Segment {
             inherited: InheritedMap::of((0..ChunkSet::CAPACITY).collect()),
             is_known: false,
+            leased_until: 0,
         })
     }
 }
@@ -126,10 +129,11 @@ mod tests {
     fn a_lease_counts_from_its_request_and_is_renewed_by_one_reader() {
         let mut cache = InheritedCache::default();
         assert!(cache.begin_asking(1_000) && !cache.begin_asking(2_000));
-        assert!(!cache.is_leased(2_000));
-        cache.renew(1_000);
-        assert!(!cache.needs_renewal(100_000) && cache.needs_renewal(130_000));
-        assert!(cache.is_leased(238_000) && !cache.is_leased(239_000));
+        assert!(!cache.is_leased(7, 2_000));
+        cache.renew(7, 1_000);
+        assert!(!cache.needs_renewal(7, 100_000) && cache.needs_renewal(7, 130_000));
+        assert!(cache.is_leased(7, 238_000) && !cache.is_leased(7, 239_000));
+        assert!(!cache.is_leased(8, 2_000), "INV-FENCE: a lease covers only its own segment");
         assert!(cache.begin_asking(130_000));
     }
 

@@ -43,6 +43,7 @@ pub mod simulation;
 mod sockets;
 #[cfg(test)]
 mod tests;
+mod unfenced;
 mod unflushed;
 mod view;
 mod volume;

@@ -34,6 +34,7 @@ use super::{
     map::Map,
     ownership::Input,
     reports::Reports,
+    unfenced::{LEASE_WAIT, Unfenced},
     waits::Waits,
     window::Window,
 };
@@ -72,6 +73,7 @@ pub(super) struct Router<D: Dial> {
     random: RefCell<Box<dyn RngCore>>,
     /// Selects the writes that use the servers' metadata reserve, and then wait for space.
     pub(super) is_metadata: OnceCell<IsMetadata>,
+    pub(super) unfenced: Unfenced,
     pub(super) waits: Waits,
     pub(super) reports: Arc<Reports>,
     pub(super) stats: Arc<VolumeStats>,
@@ -141,6 +143,7 @@ impl<D: Dial> Router<D> {
             window_moved: Notify::new(),
             random: RefCell::new(random),
             is_metadata: OnceCell::new(),
+            unfenced: Unfenced::default(),
             waits: Waits::default(),
             reports,
             stats,
@@ -204,6 +207,9 @@ impl<D: Dial> Router<D> {
         extent: Option<Extent>,
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
+        if self.unfenced.contains(segment) && !matches!(ask, Ask::Extents { .. }) {
+            Box::pin(self.fence(segment, extent)).await?;
+        }
         let located = self.direct.as_ref().and_then(|direct| direct.locate(self, segment, &ask));
         if let Some(read) = located.map(|located| Box::pin(located.read(self)))
             && let Some(data) = read.await
@@ -269,6 +275,24 @@ impl<D: Dial> Router<D> {
                 action = retry.step(Event::Expired, 0);
             }
         }
+    }
+
+    /// Waits until no earlier holder can read or change `segment` (INV-FENCE). An error refers to `extent`.
+    ///
+    /// A primary answers a read of the whole segment only once it refuses older tokens, and their writes have committed. It
+    /// grants them no further lease from then on.
+    async fn fence(&self, segment: u32, extent: Option<Extent>) -> Result<(), BlockError> {
+        let whole =
+            Extent::new(0, self.segment_bytes, self.segment_bytes).expect("a segment is an extent");
+        let confirmed =
+            self.run_part_as(Class::Read, segment, None, Ask::Extents { extent: whole });
+        if let Err(error) = Box::pin(confirmed).await {
+            let offset = error.offset + extent.map_or(0, Extent::offset);
+            return Err(BlockError { offset, len: extent.map_or(0, Extent::len), ..error });
+        }
+        sleep(LEASE_WAIT).await;
+        self.unfenced.remove(segment);
+        Ok(())
     }
 
     /// Has the path to `target` probed if `event` reports a checksum mismatch. If the request's own buffer no longer matches

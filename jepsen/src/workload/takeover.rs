@@ -86,7 +86,9 @@ pub(crate) fn announce_attach(recorder: &Recorder) -> (ProcessLog<'_>, Call) {
 pub(crate) fn attach(context: &RunContext<'_>) -> Option<(Volume, u64)> {
     let (mut log, call) = announce_attach(context.recorder);
     let session = log.process();
-    let options = Open::exclusive().take_over().program("jepsen", session.to_string());
+    // The checker takes the return of an attach for the moment at which all segments are fenced.
+    let options = Open::exclusive().take_over().needing_all_segments();
+    let options = options.program("jepsen", session.to_string());
     match open(context.endpoints, options) {
         Ok(volume) => {
             log.ok(&call, None);

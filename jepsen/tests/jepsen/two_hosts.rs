@@ -114,7 +114,7 @@ fn any_machine_may_fail_and_a_host_with_old_data_waits_for_the_other() {
         site.cluster.restart(daemon).expect("starts");
     }
     let volume = site.cluster.control().volume(VOLUMES[0]);
-    let opened = site.cluster.block_on(volume.open(Open::exclusive()));
+    let opened = site.cluster.block_on(volume.open(Open::exclusive().needing_all_segments()));
     let error = opened.map(drop).expect_err("only old data is available").to_string();
     assert!(error.contains("host h1, which has the only current replica"), "{error}");
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidewater_proto::{ids::SessionId, rpc};
 
 use self::{
-    decision::{Decision, Facts, Fencing, decide},
+    decision::{Decision, Facts, decide},
     request::{Access, Request},
 };
 use super::{access, holders, snapshot::describe_contents, wire};
@@ -30,13 +30,13 @@ use crate::{
 
 /// How long a forced detach waits for fencing. Shorter than the client's RPC timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an attach waits for [`Fencing`] that is optional.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
+/// How long an attach waits for the segments that its client does not need. It allows for the replacement of a dead primary.
+const INACTIVE_WAIT: Duration = Duration::from_secs(3);
 const AWAITED: &str = "the volume's chunkservers to acknowledge the fencing token (`tidewater health` shows which are down)";
 /// Interval at which the leader decides again while it waits for a holder to count as silent.
 const DECISION_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Attaches a volume and waits until writes with older tokens are fenced. After a timeout the attachment
+/// Attaches a volume and waits until its segments have fenced the older tokens. After a timeout the attachment
 /// remains, and a retry resumes the wait.
 pub(super) async fn attach(
     consensus: &Consensus,
@@ -50,7 +50,7 @@ pub(super) async fn attach(
     let preconditions = preconditions(&request);
     let request = Request::parse(request)?;
     let waiting_since = consensus.now().saturating_sub(request.waited.unwrap_or(0));
-    let (command, liveness, fencing) = loop {
+    let (command, liveness) = loop {
         let decision = {
             let facts = Facts {
                 state: &consensus.view().state,
@@ -63,7 +63,7 @@ pub(super) async fn attach(
             decide(&request, &facts)?
         };
         match decision {
-            Decision::Propose { command, liveness, fencing } => break (command, liveness, fencing),
+            Decision::Propose { command, liveness } => break (command, liveness),
             Decision::Probe(predecessors) => {
                 return Ok(rpc::AttachReply { predecessors, ..rpc::AttachReply::default() });
             }
@@ -83,7 +83,7 @@ pub(super) async fn attach(
     confirm_access(consensus, &request.access, session).await?;
     let keep_alive = holders::keep_alive(consensus, clients, session);
     tokio::select! {
-        fenced = await_fencing(consensus, config, fencing, session) => fenced?,
+        fenced = await_fencing(consensus, config, request.needed_segments, session) => fenced?,
         never = keep_alive, if liveness != Liveness::Unmonitored => match never {},
     }
     let state = &consensus.view().state;
@@ -112,21 +112,34 @@ async fn confirm_access(consensus: &Consensus, access: &Access, session: Session
     Ok(checked?)
 }
 
+/// Waits until the attachment is ready, or else until its first `needed_segments` have acknowledged the token. The client then
+/// fences each remaining segment by itself before it uses that segment (docs/internals/protocol.md).
 async fn await_fencing(
     consensus: &Consensus,
     config: &MetaConfig,
-    fencing: Fencing,
+    needed_segments: Option<u32>,
     session: SessionId,
 ) -> Reply<()> {
-    let token = consensus.view().state.attachments.get(&session).map(|row| row.token);
-    let is_optional = token.is_some_and(|token| fencing.is_optional(token));
-    let limit = if is_optional { OPTIONAL_WAIT } else { config.attach_timeout() };
-    let ready = |view: &View| match view.state.attachments.get(&session) {
-        None => Some(Err(Failure::AttachmentEnded)),
-        Some(row) => (row.state != AttachState::Fencing).then_some(Ok(())),
+    let may_start = |view: &View, needed: Option<u32>| {
+        let Some(row) = view.state.attachments.get(&session) else {
+            return Some(Err(Failure::AttachmentEnded));
+        };
+        let has_needed = |count| {
+            let records = view.state.segments_of(row.volume, 0);
+            records
+                .take_while(|record| record.segment.index < count)
+                .all(|record| record.is_active())
+        };
+        (row.state != AttachState::Fencing || needed.is_some_and(has_needed)).then_some(Ok(()))
     };
-    match consensus.wait_until(limit, AWAITED, ready).await {
-        Err(Failure::Waiting { .. }) if is_optional => Ok(()),
+    if needed_segments.is_some() {
+        match consensus.wait_until(INACTIVE_WAIT, AWAITED, |view| may_start(view, None)).await {
+            Err(Failure::Waiting { .. }) => {}
+            waited => return waited?,
+        }
+    }
+    let limit = config.attach_timeout();
+    match consensus.wait_until(limit, AWAITED, |view| may_start(view, needed_segments)).await {
         Err(late @ Failure::Waiting { limit_ms, .. }) => {
             Err(name_only_replica(&consensus.view().state, session, limit_ms).unwrap_or(late))
         }

@@ -26,6 +26,7 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     let reader = Open::read_only()
         .tool("tidewater", "du")
         .expiring()
+        .needing_all_segments()
         .ciphertext()
         .ignoring_limits()
         .io_timeout(context.timeout);

@@ -122,8 +122,6 @@ impl Tasks<'_> {
             TakeOver::Never if !was_held => open,
             // A recorded attachment is this gateway's own, so it is replaced under any policy.
             TakeOver::Never | TakeOver::Own => open.take_over_own(),
-            // If the leader finds that the earlier run is gone, the attach does not wait for inactive segments.
-            TakeOver::Any if was_held => open.take_over_own().take_over(),
             TakeOver::Any => open.take_over(),
         };
         let opened =

@@ -6,7 +6,7 @@ mod dead_hosts;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::ids::{SessionId, Token};
+use tidewater_proto::ids::SessionId;
 
 use super::request::{Intent, Request};
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
         apply::attachments::conflict,
         command::{Attach, Command},
         outcome::Rejected,
-        rows::{AttachmentRow, Liveness},
+        rows::Liveness,
         snapshot::Op,
     },
 };
@@ -37,35 +37,11 @@ pub(super) struct Facts<'a> {
 #[derive(Debug, PartialEq)]
 pub(super) enum Decision {
     /// Applying the command checks for conflicts, and may still reject it.
-    Propose { command: Box<Command>, liveness: Liveness, fencing: Fencing },
+    Propose { command: Box<Command>, liveness: Liveness },
     /// A conflicting holder has not been heard since the client began to wait, and may soon count as silent.
     Wait,
     /// The client must first check whether the processes with these keys are running.
     Probe(Vec<String>),
-}
-
-/// Whether the reply must wait until every primary has acknowledged the attachment's token.
-///
-/// A primary serves a token only once it refuses the older ones. The wait therefore matters only while an earlier
-/// writer may still be running, and otherwise a segment that is down need not stall the others.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Fencing {
-    Required,
-    /// The wait is optional, because the command itself fails unless it replaces the client's previous process.
-    Optional,
-    /// The wait is optional up to this token. A higher token shows that another writer attached between the decision
-    /// and its command.
-    OptionalUpTo(Token),
-}
-
-impl Fencing {
-    pub(super) fn is_optional(self, token: Token) -> bool {
-        match self {
-            Self::Required => false,
-            Self::Optional => true,
-            Self::OptionalUpTo(highest) => token <= highest,
-        }
-    }
 }
 
 pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, Rejected> {
@@ -88,45 +64,8 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
         attach.terms.silent = predecessors.silent;
     }
     let liveness = attach.liveness;
-    let fencing = match request.intent {
-        Intent::Resume => Fencing::Optional,
-        // Only gateways state a tenure. Other clients rely on an attach to report that a volume is unavailable.
-        Intent::Open if attach.terms.tenure.is_some() => {
-            gateway_fencing(state, &attach, &request.claim.ended)
-        }
-        Intent::Open | Intent::ReadSnapshot(_) | Intent::RollBack(_) => Fencing::Required,
-    };
     let command = Box::new(command(&request.intent, attach));
-    Ok(Decision::Propose { command, liveness, fencing })
-}
-
-/// Waives the wait if every earlier writer has detached itself, is one of the `ended` processes, or is already fenced on
-/// all segments.
-fn gateway_fencing(state: &ClusterState, attach: &Attach, ended: &[String]) -> Fencing {
-    let volume = keys::labelled(state, &attach.volume).and_then(|id| state.volumes.get(&id));
-    let Some(volume) = volume else { return Fencing::Required };
-    // Silence is not enough: a paused holder could wake, and read stale data under its lease.
-    let has_ended = |row: &AttachmentRow| {
-        row.process.as_ref().is_some_and(|process| ended.contains(&process.key))
-    };
-    let is_rival = |row: &AttachmentRow| {
-        conflict(row, attach.mode, attach.terms.excludes_writers) && !has_ended(row)
-    };
-    // A further shared writer does not raise the token, so a take-over could end a writer that attached after this decision.
-    let may_miss_rival = attach.take_over && !volume.exclusive_last;
-    if may_miss_rival || state.attachments_of(volume.id).any(is_rival) {
-        return Fencing::Required;
-    }
-    // Ending a writer by force raises the token, and an acknowledged token also binds the segment's later primaries.
-    // Compare for equality, because a higher value marks a forced segment and is not an acknowledgement.
-    let is_acknowledged = state
-        .segments_of(volume.id, 0)
-        .all(|record| record.active.is_some_and(|(_, acked)| acked == volume.token));
-    if is_acknowledged {
-        Fencing::OptionalUpTo(Token(volume.token.0 + 1))
-    } else {
-        Fencing::Required
-    }
+    Ok(Decision::Propose { command, liveness })
 }
 
 fn command(intent: &Intent, attach: Attach) -> Command {

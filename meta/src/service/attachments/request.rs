@@ -25,6 +25,8 @@ pub(super) struct Request {
     pub(super) claim: Claim,
     /// How long the client has waited for a holder to count as silent. `None` if the leader must do the waiting.
     pub(super) waited: Option<Millis>,
+    /// The number of leading segments without which the client cannot start. `None` stands for all segments.
+    pub(super) needed_segments: Option<u32>,
 }
 
 /// The purpose of an attach, which selects the Raft command. The client's other intents all arrive as `Open`, and
@@ -120,7 +122,9 @@ impl Request {
             take_over_after: request.take_over_after_ms,
             take_over_dead: request.take_over_dead,
         };
-        Ok(Self { intent, access, attach, claim, waited: request.waited_ms })
+        // A resume by release 0.4.0 lacks the field. It needs no fence, because the previous process has exited.
+        let needed_segments = request.needed_segments.or(request.resume.then_some(0));
+        Ok(Self { intent, access, attach, claim, waited: request.waited_ms, needed_segments })
     }
 
     /// Whether the client asks to replace holders that are gone: its own earlier runs, or any silent holder.

@@ -1,17 +1,12 @@
 use tidewater_proto::{
-    ids::ServerId,
     reason::Reason,
-    record::{FORCED, SegmentRecord},
     rpc::{self, AttachRequest},
 };
 
 use super::*;
 use crate::{
-    state::{
-        command::{Active, CreateSegment},
-        outcome::{Applied, Outcome},
-    },
-    testing::{World, segment, volume},
+    state::outcome::{Applied, Outcome},
+    testing::{World, volume},
 };
 
 const TERM: u64 = 1;
@@ -58,13 +53,6 @@ impl Leader {
         let Applied::Session(session) = self.run(request).unwrap() else { panic!("no session") };
         self.holders.heard(TERM, session, self.now);
         session
-    }
-
-    fn fencing(&self, request: &AttachRequest) -> Fencing {
-        match self.decide(request) {
-            Ok(Decision::Propose { fencing, .. }) => fencing,
-            other => panic!("expected a command, got {other:?}"),
-        }
     }
 
     fn advance(&mut self, seconds: u64) {
@@ -158,53 +146,4 @@ fn a_take_over_waits_until_the_holder_is_heard_or_counts_as_silent() {
     leader.advance(8);
     leader.attach(&second);
     assert!(!leader.world.state.attachments.contains(&first));
-}
-
-#[test]
-fn a_gateway_waits_for_all_segments_only_if_an_earlier_writer_may_be_running() {
-    let gateway = |key: &str, tenure, ended: &str| AttachRequest {
-        tenure: Some(tenure),
-        take_over: true,
-        take_over_own: true,
-        ended_processes: vec![ended.into()],
-        ..writer(key)
-    };
-    let mut leader = Leader::new();
-    leader.attach(&gateway("first", 0, ""));
-    let server = ServerId(1);
-    let create = CreateSegment { segment: segment(0), servers: vec![server] };
-    leader.world.run(Command::CreateSegment(create)).unwrap();
-    let record = leader.world.record(0);
-    // The segment acknowledges no later token.
-    let report = Active { segment: segment(0), epoch: record.epoch, token: record.token };
-    leader.world.run(Command::ReportActive { server, reports: vec![report] }).unwrap();
-
-    let without_state = leader.fencing(&gateway("second", 0, "first"));
-    assert!(without_state.is_optional(Token(2)));
-    assert!(!without_state.is_optional(Token(3)), "another writer came in between");
-    let beside_running =
-        AttachRequest { running_processes: vec!["first".into()], ..gateway("second", 1, "") };
-    assert_eq!(leader.fencing(&beside_running), Fencing::Required);
-    leader.advance(60);
-    let mut beside_silent = gateway("second", 1, "");
-    beside_silent.process.as_mut().unwrap().scope = "another container".into();
-    assert_eq!(leader.fencing(&beside_silent), Fencing::Required);
-
-    let second = leader.attach(&gateway("second", 1, "first"));
-    let third = gateway("third", 1, "second");
-    assert_eq!(
-        leader.fencing(&third),
-        Fencing::Required,
-        "the state does not record how the first ended"
-    );
-    leader.world.run(Command::Detach { session: second, force: true }).unwrap();
-    assert_eq!(leader.fencing(&third), Fencing::Required);
-
-    let forced = SegmentRecord { active: Some(FORCED), ..leader.world.record(0) };
-    leader.world.state.put_segment(forced);
-    assert_eq!(leader.fencing(&third), Fencing::Required);
-
-    // An attach that never completed has not fenced the second process either.
-    leader.attach(&third);
-    assert_eq!(leader.fencing(&gateway("fourth", 1, "third")), Fencing::Required);
 }
