@@ -353,8 +353,10 @@ fn a_source_that_has_missed_the_handover_admits_no_guest_without_the_leader() {
     drop(source);
     site.cluster.pause(Daemon::Meta(0)).expect("paused");
     site.signal(&gateways[A], "CONT");
-    site.assert_refused(A);
+    let waiting = NbdClient::connect(site.addresses[A], "v", Duration::from_secs(3));
+    assert!(waiting.is_err(), "INV-HANDOVER: a second guest is admitted");
     site.cluster.resume(Daemon::Meta(0)).expect("resumed");
+    site.assert_refused(A);
     site.await_holders(&[(B, Stage::None)]);
     destination.run("write -P 1 0 4k");
 }

@@ -80,12 +80,14 @@ impl Access {
         }
     }
 
-    /// The message for a client that may not use `name`. It does not reveal whether the export exists.
-    pub(super) fn refusal(&self, name: &str) -> String {
-        if self.has_timed_out && self.matches(name, Right::Read) {
-            format!("cannot look up export {name:?}: timed out waiting for the metadata cluster")
-        } else {
-            "no such export".to_owned()
+    /// Waits for the meta nodes if a grant covers `name`, but they have not yet confirmed to which volume it refers.
+    pub(super) async fn await_name(&self, name: &str) {
+        if let Some((_, names)) = self.program()
+            && self.has_timed_out
+            && self.matches(name, Right::Read)
+            && names.resolve(name).is_none()
+        {
+            names.refresh(Duration::MAX).await;
         }
     }
 
@@ -129,7 +131,8 @@ mod tests {
         let names = VolumeNames::default();
         let access = Access::of(Caller::Certified(Arc::new(identity)), Some(names)).await;
         assert!(!access.may_demand("granted", Right::Write));
-        assert!(access.refusal("granted").contains("timed out"));
-        assert_eq!(access.refusal("other"), "no such export");
+        let day = Duration::from_hours(24);
+        assert!(timeout(day, access.await_name("granted")).await.is_err(), "the client waits");
+        assert!(timeout(day, access.await_name("other")).await.is_ok());
     }
 }

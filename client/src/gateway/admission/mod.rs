@@ -97,6 +97,20 @@ struct Recorded {
     trial: Option<Trial>,
 }
 
+fn has_hung_up(socket: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+}
+
+/// Resolves when a client that is kept waiting has closed its `socket`.
+pub(crate) async fn hang_up(socket: &OwnedFd) {
+    loop {
+        sleep(RETRY_DELAY).await;
+        if has_hung_up(socket) {
+            return;
+        }
+    }
+}
+
 fn count_writes(stats: &VolumeStats) -> u64 {
     let ops = stats.snapshot().into_iter();
     ops.filter(|op| matches!(op.op, Op::Write | Op::Zero)).map(|op| op.count + op.errors).sum()
@@ -214,7 +228,8 @@ impl Client<'_> {
                 && self.admission.catalog.is_read_only(name.to_owned()).await
     }
 
-    /// Looks up an export, which may attach its volume. An error is the reason to send to the client.
+    /// Looks up an export, which may attach its volume. An error is the reason to send to the client. Waits without
+    /// limit for a meta leader, so the caller must cancel this when the client [hangs up](hang_up).
     pub(crate) async fn find(&self, name: String) -> Result<Target, String> {
         // After a refusal, a QEMU that has lost the volume would hang for its whole `reconnect-delay`, even while it
         // exits. It is admitted without an attachment, so that its requests fail at once.
@@ -227,8 +242,11 @@ impl Client<'_> {
         // A client without a grant must neither cause an attach nor learn that the export exists.
         let mut visible = self.visible.iter().filter_map(Weak::upgrade);
         let is_visible = visible.any(|export| name.is_empty() || export.name() == name);
-        if !is_visible && !self.permits(&name, Access::may_demand).await {
-            return Err(self.access.refusal(&name));
+        if !is_visible {
+            self.access.await_name(&name).await;
+            if !self.permits(&name, Access::may_demand).await {
+                return Err("no such export".to_owned());
+            }
         }
         if let Some(stale) = self.lasting_mark(&name).await {
             return Ok(stale);
@@ -261,19 +279,20 @@ impl Client<'_> {
         socket: &OwnedFd,
     ) -> Result<Target, String> {
         let store = &self.admission.store;
-        let has_hung_up = || {
-            let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
-            poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&no_wait)) == Ok(1)
-        };
         loop {
             if let Some(stale) = self.stale_process(name) {
                 return Ok(stale);
             }
-            let found = self.find(name.to_owned()).await;
+            let found = tokio::select! {
+                biased;
+                found = self.find(name.to_owned()) => found,
+                () = hang_up(socket) => Err("the client has disconnected".to_owned()),
+            };
             if let Some(stale) = self.stale_process(name) {
                 return Ok(stale);
             }
-            if found.is_ok() || has_hung_up() || !store.read(name, |r| r.reconnects(self.id)) {
+            if found.is_ok() || has_hung_up(socket) || !store.read(name, |r| r.reconnects(self.id))
+            {
                 return found;
             }
             // QEMU stalls the entire guest while it waits, so a volume that is gone must fail only its own disk.
@@ -307,9 +326,17 @@ impl Client<'_> {
         if (self.is_limited(export) || export.handover() == HandoverStage::Announced)
             && self.admission.store.read(name, has_lost_client)
         {
-            let confirmed = export
-                .remote
-                .call(|export| async move { export.device().confirm_handover().await });
+            let confirmed = async {
+                loop {
+                    let confirm = export
+                        .remote
+                        .call(|export| async move { export.device().confirm_handover().await });
+                    match confirm.await {
+                        Some(Err(error)) if error.is_transient() => sleep(RETRY_DELAY).await,
+                        answer => return answer,
+                    }
+                }
+            };
             confirmed.await.transpose().map_err(|error| {
                 format!(
                     "cannot confirm that export {name:?} has not moved to another host: {error}"

@@ -222,7 +222,8 @@ impl<'a> Manager<'a> {
                 let default = settings.config.exports.first().filter(|_| name.is_empty());
                 let name = default.map_or(name, |config| config.name().to_owned());
                 let Some(Attached { export, .. }) = self.attached.get(&name) else {
-                    return self.wanted.await_export(name, false, reply);
+                    let is_expected = self.wanted.awaits_cluster(&name);
+                    return self.wanted.await_export(name, is_expected, reply);
                 };
                 let is_on_demand = self.wanted.permanent(&name).is_none();
                 self.start(self.tasks.look_up(Rc::clone(export), is_on_demand, reply));

@@ -199,7 +199,17 @@ impl Tasks<'_> {
 
     /// Answers a client's request for the names of all volumes.
     pub(super) async fn list_volumes(self, reply: Reply<Vec<String>>) -> Done {
-        if let Some(names) = self.stop.run_until_cancelled(self.volume_names()).await {
+        let listed = async {
+            loop {
+                match self.volume_names().await {
+                    Err(error) if error.is_transient() && !reply.is_closed() => {
+                        sleep(LOOKUP_RETRY_DELAY).await;
+                    }
+                    names => return names,
+                }
+            }
+        };
+        if let Some(names) = self.stop.run_until_cancelled(listed).await {
             drop(reply.send(names.map_err(|error| error.to_string())));
         }
         Done::Checked

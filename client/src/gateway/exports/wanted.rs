@@ -26,6 +26,8 @@ use crate::{
 
 /// Pause before a volume that could not be attached is tried again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The same while a handshake waits for the metadata cluster.
+const WAITING_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time for which an on-demand export stays attached without a client.
 const LINGER: Duration = Duration::from_secs(1);
 const FENCED: &str = "the export was fenced; reload or restart the gateway";
@@ -44,7 +46,7 @@ struct Wanted {
     is_held_elsewhere: bool,
     /// The last attempt had no valid key for the volume.
     lacks_key: bool,
-    /// Why the last attempt failed.
+    /// Why the last attempt failed, unless the metadata cluster gave it no answer.
     failure: Option<String>,
     /// For an on-demand export, the last time that a client asked for it or used it. `None` for a permanent export.
     last_used: Option<Instant>,
@@ -189,11 +191,16 @@ impl<'a> WantedExports<'a> {
         })
     }
 
-    /// Queues a handshake until the export `name` is offered.
+    /// Whether the export `name`, which is not attached, only lacks an answer from the metadata cluster.
+    pub(super) fn awaits_cluster(&self, name: &str) -> bool {
+        self.wanted.get(name).is_some_and(|wanted| wanted.due.is_some() && wanted.failure.is_none())
+    }
+
+    /// Queues a handshake until the export `name` is offered. A permanent export must be `is_expected` soon.
     pub(super) fn await_export(
         &mut self,
         name: String,
-        is_offered: bool,
+        is_expected: bool,
         reply: Reply<Rc<ExportHandle>>,
     ) {
         let on_demand = self.on_demand(&name);
@@ -201,7 +208,7 @@ impl<'a> WantedExports<'a> {
         let wanted = match (self.wanted.entry(name), on_demand) {
             (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
             (Entry::Occupied(entry), config)
-                if config.is_some() || is_offered || entry.get().retries_for_clients() =>
+                if config.is_some() || is_expected || entry.get().retries_for_clients() =>
             {
                 entry.into_mut()
             }
@@ -279,7 +286,7 @@ impl<'a> WantedExports<'a> {
         wanted.config.take_over.limit_to_own();
     }
 
-    /// Refuses the waiting handshakes, and schedules a retry. Returns whether the caller must repeat a resumption.
+    /// Schedules a retry, and refuses the waiting handshakes if the failure is final. Returns whether the caller must repeat a resumption.
     pub(super) fn failed(&mut self, config: &ExportConfig, error: &GatewayError) -> bool {
         let Some(wanted) = self.wanted.get_mut(config.name()) else { return false };
         let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
@@ -290,20 +297,26 @@ impl<'a> WantedExports<'a> {
         if error.lacks_key() {
             why.push_str("; check for VOLUME.key or VOLUME.passphrase in the gateway's key-dir");
         }
-        if !wanted.waiting.is_empty() {
+        // NBD has no code for "try again", and clients report a refusal as a missing export.
+        let is_transient = meta_error(error).is_some_and(MetaError::is_transient);
+        let keeps_waiting = is_transient && !wanted.waiting.is_empty();
+        if keeps_waiting {
+            tracing::warn!(export = config.name(), why, "a client is waiting for the export");
+        } else if !wanted.waiting.is_empty() {
             tracing::warn!(export = config.name(), why, "refused a client");
         } else if error.lacks_key() && !wanted.lacks_key {
             tracing::warn!(export = config.name(), why, "the export needs a valid key in key-dir");
         }
         wanted.lacks_key = error.lacks_key();
-        wanted.refuse(&why);
-        wanted.failure = Some(why);
+        if !is_transient {
+            wanted.refuse(&why);
+        }
+        wanted.failure = (!is_transient).then_some(why);
         let code = meta_error(error).map(|source| source.code);
         wanted.is_held_elsewhere = code == Some(MetaCode::Conflict);
         // An on-demand export is not retried, because its next client asks again.
-        if wanted.last_used.is_some() {
-            let resumes =
-                wanted.is_resuming && meta_error(error).is_some_and(MetaError::is_transient);
+        if wanted.last_used.is_some() && !keeps_waiting {
+            let resumes = wanted.is_resuming && is_transient;
             self.wanted.remove(config.name());
             return resumes;
         }
@@ -317,7 +330,8 @@ impl<'a> WantedExports<'a> {
             if code != Some(MetaCode::Unreachable) {
                 wanted.config.take_over.limit_to_own();
             }
-            wanted.due = Some(Instant::now() + RETRY_DELAY);
+            let delay = if keeps_waiting { WAITING_RETRY_DELAY } else { RETRY_DELAY };
+            wanted.due = Some(Instant::now() + delay);
         }
         false
     }

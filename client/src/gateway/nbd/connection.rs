@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -19,7 +19,7 @@ use crate::{
     device::LocalBlockDevice,
     error::Kind,
     gateway::{
-        admission::Denial,
+        admission::{Denial, hang_up},
         exports::Export,
         metrics::{GatewayMetrics, OpenSession},
     },
@@ -30,7 +30,7 @@ use crate::{
 /// Queued reply bytes at which the connection stops accepting requests.
 const OUT_BYTES_MAX: usize = 4 << 20;
 
-/// Time for a client to choose an export.
+/// Time for a client to choose an export. Lookups do not count, because they may wait for a meta leader.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 
 /// Minimum interval between failure log lines, since a client may retry in a tight loop.
@@ -128,14 +128,21 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
         mut look_up: impl AsyncFnMut(Lookup) -> Result<Vec<ExportInfo>, String>,
     ) -> Result<usize, Ended> {
         self.channel.note_handshake_start();
-        let expired = sleep(HANDSHAKE_MAX).map(|()| Ended::HandshakeTimeout);
-        let mut interrupt = pin!(stop_or(self.channel.stop.clone(), expired));
+        let mut deadline = Instant::now() + HANDSHAKE_MAX;
         loop {
-            match self.run(interrupt.as_mut()).await? {
-                Pause::Lookup(lookup) => tokio::select! {
-                    found = Box::pin(look_up(lookup)) => self.channel.session.resolve(found),
-                    ended = &mut interrupt => return Err(ended),
-                },
+            let expired = sleep_until(deadline).map(|()| Ended::HandshakeTimeout);
+            let interrupt = pin!(stop_or(self.channel.stop.clone(), expired));
+            match self.run(interrupt).await? {
+                Pause::Lookup(lookup) => {
+                    let began = Instant::now();
+                    let left = hang_up(&self.channel.duplicate).map(|()| Ended::Left);
+                    let found = tokio::select! {
+                        found = Box::pin(look_up(lookup)) => found,
+                        ended = stop_or(self.channel.stop.clone(), left) => return Err(ended),
+                    };
+                    self.channel.session.resolve(found);
+                    deadline += began.elapsed();
+                }
                 Pause::Opened(index) => return Ok(index),
                 Pause::Read(_) | Pause::Full => unreachable!("`run` waits for these itself"),
             }
