@@ -27,12 +27,12 @@ use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, LocalBlockDevice as _},
     error::{BlockError, Kind},
     open::Open,
-    session::{CloseError, LocalVolume, OpenError, SessionView},
+    session::{CloseError, LocalVolume, OpenError, Primaries, SessionView},
     stats::VolumeStats,
 };
 
 type IoResult = Result<IoDone, BlockError>;
-type ConfirmReply = oneshot::Sender<Result<bool, BlockError>>;
+type Confirmation = (Primaries, oneshot::Sender<Result<bool, BlockError>>);
 type CloseResult = Result<(), CloseError>;
 
 enum Command {
@@ -103,7 +103,7 @@ pub struct Volume {
     pub(crate) stats: Arc<VolumeStats>,
     slots: Arc<Semaphore>,
     commands: mpsc::Sender<Command>,
-    confirmations: mpsc::Sender<ConfirmReply>,
+    confirmations: mpsc::Sender<Confirmation>,
     /// Releases an expiring attachment when the last handle is dropped.
     _release: Option<Arc<DropGuard>>,
 }
@@ -168,11 +168,11 @@ impl Volume {
         Ok(Self { session, stats, slots, commands, confirmations, _release: guard })
     }
 
-    /// Returns whether a primary accepted the session's token, in a request sent after this call began.
-    pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
+    /// Returns whether `primaries` accepted the session's token, in requests sent after this call began.
+    pub(crate) async fn confirm_token(&self, primaries: Primaries) -> Result<bool, BlockError> {
         let (reply, result) = oneshot::channel();
         let closed = || BlockError::refused(Kind::Closed, 0, 0);
-        self.confirmations.send(reply).await.map_err(|_| closed())?;
+        self.confirmations.send((primaries, reply)).await.map_err(|_| closed())?;
         result.await.map_err(|_| closed())?
     }
 
@@ -354,7 +354,7 @@ impl BlockDevice for Volume {
 }
 
 fn session_thread(
-    (commands, to_confirm): (mpsc::Receiver<Command>, mpsc::Receiver<ConfirmReply>),
+    (commands, to_confirm): (mpsc::Receiver<Command>, mpsc::Receiver<Confirmation>),
     (aborted, release): (&CancellationToken, Option<Release>),
     opened: oneshot::Sender<Result<SessionView, OpenError>>,
     open: impl Future<Output = Result<LocalVolume, OpenError>>,
@@ -391,12 +391,16 @@ fn session_thread(
     });
 }
 
-async fn confirm_tokens(volume: LocalVolume, mut requests: mpsc::Receiver<ConfirmReply>) {
-    while let Some(mut reply) = requests.recv().await {
-        tokio::select! {
-            result = volume.confirm_token() => drop(reply.send(result)),
-            () = reply.closed() => {}
-        }
+/// Runs the requests concurrently, so that an unreachable primary does not delay the renewal of a gate's lease.
+async fn confirm_tokens(volume: LocalVolume, mut requests: mpsc::Receiver<Confirmation>) {
+    while let Some((primaries, mut reply)) = requests.recv().await {
+        let volume = volume.clone();
+        tokio::task::spawn_local(async move {
+            tokio::select! {
+                result = volume.confirm_token(primaries) => drop(reply.send(result)),
+                () = reply.closed() => {}
+            }
+        });
     }
 }
 

@@ -17,9 +17,11 @@ use tokio_util::sync::CancellationToken;
 use super::{
     backend::{Backend, Protocol},
     gate::Generation,
-    link::{Link, Probe, RENEW},
+    link::{Link, Probe, RENEW, probe},
 };
-use crate::{BlockDeviceExt as _, BlockError, Open, Volume, relay::lease::now_ms};
+use crate::{
+    BlockDeviceExt as _, BlockError, Open, Volume, relay::lease::now_ms, session::Primaries,
+};
 
 /// How long [`Active::release`] waits for the leader to confirm.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,15 +90,23 @@ impl Tenure {
         view.generation == self.generation.number && view.phase() == phase
     }
 
-    async fn renew(&self, volume: Volume) {
+    /// Renews the lease at one primary, so that an inactive segment elsewhere does not close the gate. Returns when fenced.
+    async fn renew(&self, first: &[Volume]) {
         loop {
             let next = Instant::now() + RENEW;
-            match self.link.probe(&volume).await {
+            match probe(first, Primaries::First).await {
                 Probe::Confirmed { sent_ms } => self.generation.lease.renew(sent_ms),
                 Probe::Unanswered => {}
                 Probe::Fenced => return,
             }
             sleep_until(next).await;
+        }
+    }
+
+    /// Keeps the leader informed of whether this instance reaches all its storage. Returns when fenced.
+    async fn watch_reach(&self, volumes: &[Volume]) {
+        while self.link.check_reach(volumes).await {
+            sleep(RENEW).await;
         }
     }
 }
@@ -145,11 +155,13 @@ impl Active {
         };
         active.volumes = volumes.inspect_err(|error| tenure.fail(error)).ok()?;
         active.opens_ms = opens_ms;
-        let first = active.volumes.first()?.clone();
+        let first = [active.volumes.first()?.clone()];
+        let volumes = active.volumes.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = tenure.generation.closed.cancelled() => return,
-                () = tenure.renew(first) => {}
+                () = tenure.renew(&first) => {}
+                () = tenure.watch_reach(&volumes) => {}
                 () = tenure.superseded() => {}
             }
             tenure.fail("the instance was fenced");

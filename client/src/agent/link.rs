@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use tidewater_proto::{
     gate_lease::{LEASE_MS, PROBE_SUFFIX, RENEW_MS},
     meta_client::MetaError,
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::gate::Gate;
-use crate::{Cluster, Kind, Open, Volume, keys::refusal, relay::lease::now_ms};
+use crate::{Cluster, Kind, Open, Volume, keys::refusal, relay::lease::now_ms, session::Primaries};
 
 pub(super) const RENEW: Duration = Duration::from_millis(RENEW_MS);
 /// Concurrent requests that place segments.
@@ -36,7 +36,7 @@ pub(super) struct Link {
     pub(super) report: watch::Sender<rpc::AgentHeartbeatRequest>,
     /// The latest reply.
     pub(super) view: watch::Sender<rpc::AgentHeartbeatReply>,
-    /// Send time of the last successful storage probe, or 0.
+    /// Send time of the last probe that all primaries answered, or 0.
     pub(super) storage_ms: AtomicU64,
     /// Time of the last reply from the leader.
     pub(super) answered_ms: AtomicU64,
@@ -44,12 +44,23 @@ pub(super) struct Link {
 }
 
 pub(super) enum Probe {
-    /// A primary confirmed the token in reply to a request that was sent after this time.
+    /// The primaries confirmed the token in reply to requests that were sent after this time.
     Confirmed {
         sent_ms: u64,
     },
     Unanswered,
     Fenced,
+}
+
+/// Asks `primaries` of each of the `volumes` to confirm the attachment's token.
+pub(super) async fn probe(volumes: &[Volume], primaries: Primaries) -> Probe {
+    let sent_ms = now_ms();
+    let asked: Vec<_> = volumes.iter().map(|volume| volume.confirm_token(primaries)).collect();
+    match timeout(Duration::from_millis(LEASE_MS), try_join_all(asked)).await {
+        Ok(Ok(answers)) if !answers.contains(&false) => Probe::Confirmed { sent_ms },
+        Ok(Err(error)) if matches!(error.kind, Kind::Fenced | Kind::NoVolume) => Probe::Fenced,
+        Ok(_) | Err(_) => Probe::Unanswered,
+    }
 }
 
 impl Link {
@@ -89,40 +100,38 @@ impl Link {
         }
     }
 
-    pub(super) async fn probe(&self, volume: &Volume) -> Probe {
-        let sent_ms = now_ms();
-        match timeout(Duration::from_millis(LEASE_MS), volume.confirm_token()).await {
-            Ok(Ok(true)) => {
-                self.storage_ms.fetch_max(sent_ms, Relaxed);
-                Probe::Confirmed { sent_ms }
-            }
-            Ok(Err(error)) if matches!(error.kind, Kind::Fenced | Kind::NoVolume) => Probe::Fenced,
-            Ok(_) | Err(_) => Probe::Unanswered,
+    /// Probes every primary of `volumes`, and records a success for the leader. Returns false if an attachment has ended.
+    pub(super) async fn check_reach(&self, volumes: &[Volume]) -> bool {
+        match probe(volumes, Primaries::All).await {
+            Probe::Confirmed { sent_ms } => _ = self.storage_ms.fetch_max(sent_ms, Relaxed),
+            Probe::Unanswered => {}
+            Probe::Fenced => return false,
         }
+        true
     }
 
     pub(super) fn volumes(&self) -> Vec<String> {
         self.view.borrow().spec.as_ref().map(|spec| spec.volumes.clone()).unwrap_or_default()
     }
 
-    /// Probes the first volume through a read-only attachment, so that the leader knows whether this agent
-    /// could serve. Holds the attachment in `slot` for [`Agent::leave`](super::Agent::leave).
-    pub(super) async fn probe_storage(self: Arc<Self>, slot: watch::Sender<Option<Volume>>) {
+    /// Probes the volumes through read-only attachments, so that the leader knows whether this agent
+    /// could serve. Holds the attachments in `slot` for [`Agent::leave`](super::Agent::leave).
+    pub(super) async fn probe_storage(self: Arc<Self>, slot: watch::Sender<Vec<Volume>>) {
         loop {
             let volumes = self.volumes();
             match self.open_for_probes(&volumes).await {
-                Ok(volume) => {
-                    slot.send_replace(Some(volume.clone()));
+                Ok(opened) => {
+                    slot.send_replace(opened.clone());
                     while self.volumes() == volumes {
                         let next = Instant::now() + RENEW;
-                        // The holder's lease renewals are its probes.
+                        // The holder probes through its own attachments.
                         let is_holder = self.gate.current.borrow().lease.is_open();
-                        if !is_holder && matches!(self.probe(&volume).await, Probe::Fenced) {
+                        if !is_holder && !self.check_reach(&opened).await {
                             break;
                         }
                         sleep_until(next).await;
                     }
-                    slot.send_replace(None);
+                    slot.send_replace(Vec::new());
                 }
                 Err(error) => tracing::warn!(%error, "cannot probe the storage"),
             }
@@ -133,7 +142,7 @@ impl Link {
     async fn open_for_probes(
         &self,
         volumes: &[String],
-    ) -> Result<Volume, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<Vec<Volume>, Box<dyn std::error::Error + Send + Sync>> {
         for volume in volumes {
             self.place(volume).await?;
         }
@@ -145,8 +154,14 @@ impl Link {
             .take_over_own()
             .expiring()
             .ciphertext();
-        let first = volumes.first().ok_or("the program has no volume")?;
-        Ok(self.cluster.volume(first).open(options).await?)
+        if volumes.is_empty() {
+            return Err("the program has no volume".into());
+        }
+        let mut opened = Vec::new();
+        for volume in volumes {
+            opened.push(self.cluster.volume(volume).open(options.clone()).await?);
+        }
+        Ok(opened)
     }
 
     /// Finds a missing or wrong key now, instead of during a failover.

@@ -163,7 +163,7 @@ pub enum StartError {
 pub struct Agent {
     link: Arc<Link>,
     address: SocketAddr,
-    probed: watch::Receiver<Option<Volume>>,
+    probed: watch::Receiver<Vec<Volume>>,
     tasks: JoinSet<()>,
     _stop: DropGuard,
 }
@@ -212,7 +212,7 @@ impl Agent {
         // The gate serves only from here on, when the leader has told it whom to admit.
         let mut tasks = JoinSet::new();
         let stop = CancellationToken::new();
-        let (slot, probed) = watch::channel(None);
+        let (slot, probed) = watch::channel(Vec::new());
         tasks.spawn(Arc::clone(&gate).serve_tcp(listener, stop.clone()));
         tasks.spawn(datagrams::serve(gate, socket, config.max_flows));
         tasks.spawn(Arc::clone(&link).send_heartbeats());
@@ -258,13 +258,12 @@ impl Agent {
         }
     }
 
-    /// Stops the agent and ends its read-only attachment.
+    /// Stops the agent and ends its read-only attachments.
     pub async fn leave(mut self) {
         self.tasks.shutdown().await;
         let probed = self.probed.borrow().clone();
-        if let Some(volume) = probed {
-            drop(timeout(LEAVE_TIMEOUT, volume.close()).await);
-        }
+        let closing: Vec<_> = probed.iter().map(Volume::close).collect();
+        drop(timeout(LEAVE_TIMEOUT, futures::future::join_all(closing)).await);
     }
 }
 

@@ -55,5 +55,5 @@ pub use attach::{CloseError, OpenError};
 pub(crate) use environment::ATTACH;
 pub(crate) use process::boot_id;
 pub(crate) use view::SessionView;
-pub(crate) use volume::LocalVolume;
+pub(crate) use volume::{LocalVolume, Primaries};
 pub use window::Window;

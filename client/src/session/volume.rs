@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     ops::Deref,
     rc::Rc,
     sync::{Arc, atomic::Ordering},
@@ -9,7 +10,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use tidewater_proto::{
     entry::Payload,
     geometry::SECTOR_BYTES,
@@ -512,17 +513,34 @@ impl<D: Dial> LocalVolume<D> {
         self.runs(part, Ask::Extents { extent: part.extent }).await.map(IoDone::Extents)
     }
 
-    /// Asks the first segment's primary to accept the session's token, bypassing the I/O queue. Returns false if
-    /// the segment is not placed, in which case no primary has answered.
-    pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
+    /// Asks `primaries` to accept the session's token, bypassing the I/O queue. Returns false if the first
+    /// segment is not placed, and so has no primary.
+    pub(crate) async fn confirm_token(&self, primaries: Primaries) -> Result<bool, BlockError> {
         if self.session.lock.is_fenced() {
             return Err(BlockError::refused(Kind::Fenced, 0, 0));
         }
-        let part = self.part_at(0, SECTOR_BYTES);
-        let ask = Ask::Extents { extent: part.extent };
-        let done = self.router().run_part(part.segment, Some(part.extent), ask).await?;
-        Ok(matches!(done, PartDone::Reply(Reply::Extents(_))))
+        let mut segments = BTreeSet::from([0]);
+        if primaries == Primaries::All {
+            segments.extend(self.router().map.primaries().values().map(|segment| segment.index));
+        }
+        let confirm = |segment: u32| async move {
+            let part = self.part_at(u64::from(segment) * self.router().segment_bytes, SECTOR_BYTES);
+            let ask = Ask::Extents { extent: part.extent };
+            let done = self.router().run_part(segment, Some(part.extent), ask).await?;
+            Ok::<_, BlockError>(matches!(done, PartDone::Reply(Reply::Extents(_))))
+        };
+        let answers = try_join_all(segments.into_iter().map(confirm)).await?;
+        Ok(answers.into_iter().all(|is_confirmed| is_confirmed))
     }
+}
+
+/// The primaries that [`LocalVolume::confirm_token`] asks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Primaries {
+    /// That of the first segment.
+    First,
+    /// One request goes to each shard that leads a segment.
+    All,
 }
 
 /// Combines two errors, preferring one whose outcome is unknown.

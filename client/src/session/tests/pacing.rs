@@ -78,7 +78,7 @@ async fn flushes_and_lease_renewals_pass_the_queue_and_dropped_requests_leave_it
     let volume = indebted(&sim).await;
     let exempt = async {
         volume.submit(Io::Flush).await.expect("flushed");
-        assert!(volume.confirm_token().await.expect("confirmed"));
+        assert!(volume.confirm_token(crate::session::Primaries::First).await.expect("confirmed"));
         sim.got.borrow().len()
     };
     let (flooded, sent) = futures::join!(timeout(SECOND, flood(&volume, 20)), exempt);
