@@ -228,8 +228,8 @@ impl MetaConfig {
         Duration::from_millis(self.attach_timeout_ms)
     }
 
-    /// Time for a follower to receive and sync a batch of entries. Keepalives detect a dead peer much sooner.
-    pub(crate) fn append_timeout(&self) -> Duration {
+    /// Time for a peer to receive and sync a vote or a batch of entries. Keepalives detect a dead peer much sooner.
+    pub(crate) fn sync_timeout(&self) -> Duration {
         Duration::from_millis(self.election_max_ms.saturating_mul(10))
     }
 

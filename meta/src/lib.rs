@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility | I/O |
 //! | --- | --- | --- |
-//! | `sync`, `environment`, `config` | locks, clocks and [`MetaConfig`] | clocks |
+//! | `sync`, `threads`, `environment`, `config` | locks, runtimes, clocks and [`MetaConfig`] | clocks |
 //! | [`predict`] | forecasts and trace replay | no |
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
 //! | `raft` | storage and network for openraft, the applied state, backup and restore | yes |
@@ -46,6 +46,7 @@ mod sync;
 mod telemetry;
 #[cfg(test)]
 mod testing;
+mod threads;
 
 pub mod findings {
     //! Health findings, which the CLI collects itself if there is no leader.

@@ -166,7 +166,7 @@ impl Environment {
     /// `Invalid` if no endpoint was given.
     pub(super) fn real(endpoints: &[String]) -> Result<Self, MetaError> {
         Ok(Self {
-            control: Rc::new(MetaClient::for_cluster(endpoints)?),
+            control: Rc::new(MetaClient::for_cluster(endpoints)?.awaiting_slow_commits()),
             clock: Rc::new(BootClock),
             run: recorded_run(uuid::Uuid::new_v4().as_u64_pair().0),
         })

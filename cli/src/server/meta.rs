@@ -116,6 +116,8 @@ async fn serve(
         add_local_reads(&mut out, local_reads());
         out.finish()
     };
+    // Rendering makes passes over the state, and this runtime runs Raft.
+    let render = move || tokio::task::block_in_place(&render);
     let exported = metrics::serve(scraping, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),

@@ -27,7 +27,7 @@ impl Consensus {
         let links = &self.peers.links;
         let leader = self.known_leader().filter(|&leader| links.reaches(leader));
         rpc::MetaLinks {
-            cluster: self.cluster_id(),
+            cluster: self.live.cluster_id().unwrap_or_default().to_owned(),
             node: self.id,
             leader: leader.filter(|_| !self.is_withdrawn()).unwrap_or_default(),
             links: links.own(),
@@ -37,12 +37,8 @@ impl Consensus {
     /// Records a report, unless it is from outside the group. Clusters reuse node ids and addresses.
     pub(crate) fn take_link_report(&self, report: rpc::MetaLinks) {
         let is_peer = report.node != self.id && self.address_of(report.node).is_some();
-        if is_peer && report.cluster == self.cluster_id() {
+        if is_peer && report.cluster == self.live.cluster_id().unwrap_or_default() {
             self.peers.links.received(report);
         }
-    }
-
-    fn cluster_id(&self) -> String {
-        self.view().state.cluster().map(|cluster| cluster.uuid.clone()).unwrap_or_default()
     }
 }

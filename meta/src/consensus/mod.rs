@@ -4,32 +4,33 @@ pub(crate) mod caller;
 mod failure;
 pub(crate) mod group;
 mod links;
+mod pending;
 mod text;
 
-use std::{
-    future::Future,
-    sync::{Arc, RwLockReadGuard},
-    time::Duration,
-};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use openraft::{
     BasicNode, ChangeMembers, ReadPolicy,
     async_runtime::watch::WatchReceiver,
     errors::{
-        ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
+        ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, LinearizableReadError,
+        RaftError,
     },
+    impls::ProgressResponder,
+    raft::ClientWriteResponse,
 };
 use tidewater_proto::{feature_level::RELEASE_0_5, reason::Reason, rpc};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::group::Group;
+use self::{group::Group, pending::Pending};
 use crate::{
     environment::Environment,
     fleet::Millis,
     raft::{
         Metrics, Raft, StoredMembership, TypeConfig,
         disk::DiskMonitor,
-        live::{Live, View},
+        live::{Live, View, ViewGuard},
         peers::Peers,
     },
     reports::Clients,
@@ -42,7 +43,7 @@ use crate::{
 
 pub(crate) use self::failure::{Failure, LEADER, Reply};
 
-/// Time allowed for a command to be committed and applied.
+/// Time allowed for a command to be committed and applied, besides the [allowance](Consensus::commit_allowance).
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval while a new leader awaits its quorum or a membership change is in progress.
 const RETRY: Duration = Duration::from_millis(20);
@@ -95,6 +96,7 @@ pub(crate) struct Consensus<G = Raft> {
     /// Used only to add the holder's status to a refusal.
     clients: Arc<Clients>,
     environment: Box<dyn Environment>,
+    pending: Pending,
 }
 
 impl<G: Group> Consensus<G> {
@@ -109,11 +111,21 @@ impl<G: Group> Consensus<G> {
     ) -> Self {
         let closing = CancellationToken::new();
         let environment = Box::new(environment);
-        Self { id, raft, live, peers, disk, closing, clients, environment }
+        Self {
+            id,
+            raft,
+            live,
+            peers,
+            disk,
+            closing,
+            clients,
+            environment,
+            pending: Pending::default(),
+        }
     }
 
     /// Locks the applied state. It may be stale, unless [`Consensus::linearized`] came first.
-    pub(crate) fn view(&self) -> RwLockReadGuard<'_, View> {
+    pub(crate) fn view(&self) -> ViewGuard<'_> {
         self.live.read()
     }
 
@@ -130,6 +142,11 @@ impl<G: Group> Consensus<G> {
         let now_ms = self.wall_ms();
         let proposals = commands.into_iter().map(|command| Proposal { now_ms, command }).collect();
         self.raft.propose_all(proposals).await.into_iter().filter_map(Result::err).collect()
+    }
+
+    /// The time to add to a timeout that covers a commit. It is zero unless the leader is committing slowly.
+    pub(crate) fn commit_allowance(&self) -> Duration {
+        self.peers.timing.commit_allowance()
     }
 
     /// See [`Environment::now`].
@@ -167,7 +184,7 @@ impl Consensus {
         }
     }
 
-    /// Runs `work` until it completes, `limit` elapses or the node shuts down.
+    /// Runs `work` until it completes, `limit` and the commit allowance elapse, or the node shuts down.
     fn bounded<T>(
         &self,
         limit: Duration,
@@ -177,8 +194,17 @@ impl Consensus {
         // Raft's futures take kilobytes, which every handler would otherwise contain.
         let work = Box::pin(work);
         async move {
+            let due = Instant::now() + limit;
+            let expiry = async {
+                sleep_until(due).await;
+                while due.elapsed() < self.commit_allowance() {
+                    tokio::time::sleep(RETRY).await;
+                }
+            };
             tokio::select! {
-                done = tokio::time::timeout(limit, work) => done.map_err(|_| late),
+                biased;
+                done = work => Ok(done),
+                () = expiry => Err(late),
                 () = self.closing.cancelled() => Err(Failure::Stopping),
             }
         }
@@ -196,7 +222,7 @@ impl Consensus {
         let proposal = Proposal { now_ms: self.wall_ms(), command: self.attributed(command) };
         let written = self.commit(async {
             loop {
-                match self.raft.client_write(proposal.clone()).await {
+                match self.write(proposal.clone()).await {
                     Err(error) if self.awaits_lease(&error) => tokio::time::sleep(RETRY).await,
                     done => return done,
                 }
@@ -204,6 +230,26 @@ impl Consensus {
         });
         let outcome = written.await?.map_err(write_failure)?.data;
         Ok(outcome.map_err(|rejected| self.explain(rejected))?)
+    }
+
+    /// Appends the proposal to the log once no equal command awaits its commit, and returns the outcome.
+    async fn write(
+        &self,
+        proposal: Proposal,
+    ) -> Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>
+    {
+        let term = self.raft.led_term().unwrap_or_default();
+        let turn = self.pending.turn(term, &proposal.command).await;
+        let (responder, outcome) = ProgressResponder::complete_only();
+        self.raft.client_write_ff(proposal, Some(responder)).await.map_err(RaftError::Fatal)?;
+        // The entry stays in the log if the caller gives up, so the turn must outlive the caller.
+        let awaited = tokio::spawn(async move {
+            let outcome = outcome.await.ok();
+            drop(turn);
+            outcome
+        });
+        let outcome = awaited.await.ok().flatten().ok_or(RaftError::Fatal(Fatal::Stopped))?;
+        outcome.map_err(RaftError::APIError)
     }
 
     /// Returns a command that takes effect only if the preconditions hold. Below feature level 6 the log cannot carry

@@ -346,6 +346,13 @@ findings! {
         source: Check(checks::meta_nodes::hung_disks),
         remedy: "Repair the disk, or replace the meta node.",
     }
+    /// Every sync of a meta node's disk has taken at least 400 ms for 15 s.
+    MetaDiskSlow = "META_DISK_SLOW" {
+        severity: Warning,
+        subject: MetaNode,
+        source: Check(checks::meta_nodes::slow_disks),
+        remedy: "Move other load off the disk, or replace the meta node with one on flash.",
+    }
     /// The leader cannot reach a meta node.
     MetaNodeDown = "META_NODE_DOWN" {
         severity: Warning,

@@ -54,7 +54,9 @@ pub(crate) async fn run(
         leading = term;
         if leading.is_some() {
             let now = consensus.now();
-            let timeouts = timeouts(config);
+            let mut timeouts = timeouts(config);
+            // An activation ends with the commit of the primary's report.
+            timeouts.activation += consensus.commit_allowance().as_millis() as u64;
             let sizes = |segment| telemetry.stored_bytes(segment);
             let commands = {
                 let state = &consensus.view().state;

@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::sleep};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     raft::live::View,
-    schedule::snapshot::{Cuts, Progress, hold_ms},
+    schedule::snapshot::{Cuts, HOLD_MS_MAX, Progress, hold_ms},
     state::{
         ClusterState,
         apply::snapshot::check_begin,
@@ -170,7 +170,9 @@ async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -
 fn hold_for(consensus: &Consensus, args: &Begin, failed: u32) -> u32 {
     let state = &consensus.view().state;
     let volumes = args.volumes.iter().filter_map(|name| state.volume_named(name));
-    hold_ms(volumes.map(|volume| state.segments_of(volume.id, 0).count()).sum(), failed)
+    let segments = volumes.map(|volume| state.segments_of(volume.id, 0).count()).sum();
+    // The hold is timed from its proposal, but the primaries learn of it only after the commit.
+    HOLD_MS_MAX.min(hold_ms(segments, failed) + consensus.commit_allowance().as_millis() as u32)
 }
 
 /// Prepares a cut and holds writes for it, and restarts it after a hold that was too short.

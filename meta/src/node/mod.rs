@@ -51,6 +51,7 @@ use crate::{
     },
     state::quota,
     telemetry::{Telemetry, TelemetryConfig},
+    threads::{self, Executors, Threads},
 };
 
 /// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
@@ -83,6 +84,9 @@ pub enum MetaError {
         /// The underlying error.
         source: std::io::Error,
     },
+    /// The operating system refused the resources for a runtime.
+    #[error("cannot start the threads of the meta node: {0}")]
+    Threads(std::io::Error),
     /// The Raft core stopped: its storage failed.
     #[error("raft stopped: {reason}")]
     Raft {
@@ -108,10 +112,11 @@ pub struct MetaNode {
     tasks: Vec<(JoinHandle<()>, &'static str)>,
     closed: CancellationToken,
     _closing: DropGuard,
+    threads: Threads,
 }
 
 impl MetaNode {
-    /// Recovers from the data directory and serves. Runs on the caller's tokio runtime.
+    /// Recovers from the data directory and serves. Raft runs on the caller's tokio runtime, so the caller must not block it.
     pub async fn start(config: MetaConfig) -> Result<Self, MetaError> {
         Self::start_with_telemetry(config, TelemetryConfig::default()).await
     }
@@ -149,9 +154,10 @@ impl MetaNode {
         store: Store,
     ) -> Result<Self, MetaError> {
         let closed = store.closed();
+        let threads = Threads::start().map_err(MetaError::Threads)?;
         let peers = Arc::new(Peers::new(Duration::from_millis(config.election_max_ms)));
         peers.acknowledged.load(&store)?;
-        let log = LogStore::new(store.clone())?;
+        let log = LogStore::new(store.clone(), Arc::clone(&peers.timing))?;
         let (machine, live) = Machine::open(store.clone())?;
         check_cluster(&config, &live)?;
         let origin = Origin { live: Arc::clone(&live), logged: log.logged() };
@@ -177,7 +183,7 @@ impl MetaNode {
             origin: origin.clone(),
             peers: Arc::clone(&peers),
             disk: Arc::clone(&disk),
-            append_timeout: config.append_timeout(),
+            sync_timeout: config.sync_timeout(),
             heartbeat_timeout: Duration::from_millis(config.election_max_ms),
         };
         let raft = Raft::new(config.node, raft_config, network, log, machine)
@@ -207,12 +213,13 @@ impl MetaNode {
             is_stale,
             snapshots,
         };
-        let server =
-            Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener, credentials)));
-        let tasks = tasks::spawn_all(&node, store);
+        let executors = threads.executors.clone();
+        let tasks = tasks::spawn_all(&node, store, &executors.work);
+        let server = serve(Arc::clone(&node), raft_service, listener, credentials, executors);
+        let server = Some(tokio::spawn(server));
         tracing::info!(node = node.consensus.id, %address, "meta node started");
         let guard = node.consensus.closing.clone().drop_guard();
-        Ok(Self { node, address, server, tasks, closed, _closing: guard })
+        Ok(Self { node, address, server, tasks, closed, _closing: guard, threads })
     }
 
     /// The bound listen address.
@@ -276,12 +283,7 @@ impl MetaNode {
         &self,
     ) -> impl Fn() -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> + Send + Sync + 'static
     {
-        let node = Arc::downgrade(&self.node);
-        move || {
-            node.upgrade()
-                .map(|node| metrics::limited_volumes(&node.consensus, &node.telemetry))
-                .unwrap_or_default()
-        }
+        self.source(|node| metrics::limited_volumes(&node.consensus, &node.telemetry))
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for each volume that one host is reading: its name, and the share
@@ -303,7 +305,7 @@ impl MetaNode {
     /// A callback that returns the default once the node is gone.
     fn source<T: Default, F: Fn(&Handles) -> T>(&self, read: F) -> impl Fn() -> T + use<T, F> {
         let node = Arc::downgrade(&self.node);
-        move || node.upgrade().map(|node| read(&node)).unwrap_or_default()
+        move || node.upgrade().map(|node| threads::as_pass(|| read(&node))).unwrap_or_default()
     }
 
     /// A callback that returns no entries unless this node leads.
@@ -349,6 +351,10 @@ impl MetaNode {
             }
         }
         drop(self.node);
+        let threads = self.threads;
+        if let Err(error) = tokio::task::spawn_blocking(|| drop(threads)).await {
+            tracing::warn!(%error, "cannot stop the threads");
+        }
         while tokio::time::timeout(STOP_TIMEOUT, self.closed.cancelled()).await.is_err() {
             tracing::warn!("still waiting for the data directory to close");
         }
@@ -394,6 +400,7 @@ async fn serve(
     raft: RaftService,
     listener: TcpListener,
     credentials: Option<Credentials>,
+    executors: Executors,
 ) -> Result<(), tonic::transport::Error> {
     let closing = node.consensus.closing.clone();
     let raft = RaftServer::new(raft)
@@ -411,6 +418,7 @@ async fn serve(
         Arc::clone(&node.probed),
         Arc::clone(&node.warnings),
         credentials,
+        executors,
     );
     let access = move |routes| forwarder.wrap(routes);
     Server::builder()

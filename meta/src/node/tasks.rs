@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::task::JoinHandle;
+use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::{
     change_log, membership, preference, prober, renewal, revocations, succession, watchdog,
@@ -26,6 +26,7 @@ use crate::{
 pub(super) fn spawn_all(
     handles: &Arc<Handles>,
     store: Store,
+    work: &Handle,
 ) -> Vec<(JoinHandle<()>, &'static str)> {
     // Runs a loop with the named handles, and drops it at shutdown.
     macro_rules! until_closing {
@@ -57,7 +58,8 @@ pub(super) fn spawn_all(
         let estimates = || all.predictor.estimates();
         telemetry::run(&all.consensus, &all.telemetry, &all.warnings, &estimates).await;
     };
-    vec![
+    let on_work_threads = work.enter();
+    let mut tasks = vec![
         (
             until_closing!(planning::run(consensus, config, fleet, telemetry, warnings, absence)),
             "leader loop",
@@ -90,17 +92,27 @@ pub(super) fn spawn_all(
         (until_closing!(renewal::run(consensus)), "certificate renewal"),
         (until_closing!(custody::run(consensus, issuing, warnings)), "issuing key"),
         (until_closing!(health::run(consensus, fleet, warnings, probed)), "health"),
-        (until_closing!(prober::run(consensus)), "link probes"),
-        (until_closing!(succession::run(consensus)), "leader succession"),
         (until_closing!(witnesses::run(consensus, config, probed)), "witness roles"),
         (until_closing!(preference::run(consensus, config)), "preferred leader"),
-        (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
         // These have work to finish at shutdown, so they watch for it themselves.
         (tokio::spawn(membership), "membership"),
         (tokio::spawn(telemetry), "telemetry"),
         (tokio::spawn(predictor::run(Arc::new(loops))), "predictor"),
+    ];
+    drop(on_work_threads);
+    // These run beside Raft, so they must not lock the state.
+    tasks.extend([
+        (until_closing!(adapt_timing(consensus)), "timing"),
+        (until_closing!(prober::run(consensus)), "link probes"),
+        (until_closing!(succession::run(consensus)), "leader succession"),
+        (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
         (tokio::spawn(close(Arc::clone(&handles.consensus))), "shutdown"),
-    ]
+    ]);
+    tasks
+}
+
+async fn adapt_timing(consensus: &Consensus) {
+    consensus.peers.timing.run(&consensus.raft).await;
 }
 
 /// Stops the Raft core at shutdown, releasing its handle on the data directory.

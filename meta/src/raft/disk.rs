@@ -4,7 +4,11 @@
 //! from the group instead. Time is counted in ticks that this process has observed: a pause or a lack of CPU does not
 //! count against the disk.
 
-use std::{sync::Mutex, time::Duration};
+use std::{
+    fs, io,
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 use tidewater_proto::{health::of_process, rpc};
 use tokio::{
@@ -20,6 +24,11 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const BULK_ALLOWANCE: Duration = Duration::from_secs(55);
 /// The embedded history stops growing at the same point.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// A disk is slow once every periodic sync has taken this long, for [`SLOW_FOR`] and [`SLOW_SYNCS_MIN`] syncs. Load makes
+/// some syncs of a sound disk as slow, but not all.
+const SLOW_SYNC: Duration = Duration::from_millis(400);
+const SLOW_FOR: Duration = Duration::from_secs(15);
+const SLOW_SYNCS_MIN: u32 = 4;
 const NAME: &str = "data-dir";
 
 /// The state of a node that has left its work to the others.
@@ -43,6 +52,42 @@ struct Observed {
     free_bytes: Option<u64>,
     /// The duration of the latest periodic sync.
     sync: Duration,
+    slow: Option<SlowSyncs>,
+}
+
+/// The consecutive slow syncs up to the latest periodic one.
+struct SlowSyncs {
+    first_at: Duration,
+    last_at: Duration,
+    count: u32,
+    quickest: Duration,
+}
+
+impl Observed {
+    fn record_sync(&mut self, on_disk: Duration) {
+        let now = self.now;
+        let first = SlowSyncs { first_at: now, last_at: now, count: 0, quickest: on_disk };
+        let slow = self.slow.take().unwrap_or(first);
+        self.slow = (on_disk >= SLOW_SYNC).then(|| SlowSyncs {
+            last_at: now,
+            count: slow.count.saturating_add(1),
+            quickest: slow.quickest.min(on_disk),
+            ..slow
+        });
+    }
+
+    /// The quickest sync of a disk that counts as slow.
+    fn slow_sync(&self) -> Option<Duration> {
+        let slow = self.slow.as_ref()?;
+        let has_lasted = slow.count >= SLOW_SYNCS_MIN && slow.last_at >= slow.first_at + SLOW_FOR;
+        has_lasted.then_some(slow.quickest)
+    }
+}
+
+/// How long the current thread has waited for a CPU since it started, or zero if the kernel does not report it.
+fn cpu_wait() -> Duration {
+    let fields = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    Duration::from_nanos(fields.split(' ').nth(1).and_then(|ns| ns.parse().ok()).unwrap_or(0))
 }
 
 struct Operation<'a>(&'a DiskMonitor, Duration);
@@ -85,8 +130,17 @@ impl DiskMonitor {
         lock(&self.observed).free_bytes = free_bytes;
     }
 
-    pub(super) fn set_sync_time(&self, took: Duration) {
-        lock(&self.observed).sync = took;
+    /// Runs the periodic sync, and records its duration.
+    pub(super) fn time_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let waited_before = cpu_wait();
+        let began = Instant::now();
+        sync()?;
+        let took = began.elapsed();
+        let on_disk = took.saturating_sub(cpu_wait().saturating_sub(waited_before));
+        let mut observed = lock(&self.observed);
+        observed.sync = took;
+        observed.record_sync(on_disk);
+        Ok(())
     }
 
     fn stall(&self) -> Duration {
@@ -105,6 +159,8 @@ impl DiskMonitor {
         let mut health =
             rpc::ProcessHealth { disk_stall_ms: stall.as_millis() as u64, ..of_process() };
         health.disk_sync_ms = lock(&self.observed).sync.as_millis() as u64;
+        health.slow_sync_ms =
+            lock(&self.observed).slow_sync().unwrap_or_default().as_millis() as u64;
         if stall >= DEADLINE {
             let state = format!("its disk has not answered for {} s", stall.as_secs());
             let reason = format!("{state}; repair the disk, or replace the node");
@@ -136,5 +192,23 @@ mod tests {
             assert!(!is_hung_after(14) && is_hung_after(1));
         });
         assert!(!is_hung_after(100));
+    }
+
+    #[test]
+    fn a_disk_is_slow_only_while_all_of_its_recent_syncs_are() {
+        let slow_sync_after = |syncs_ms: &[u64]| {
+            let mut observed = Observed::default();
+            for &ms in syncs_ms {
+                observed.now += Duration::from_millis(2_000 + ms);
+                observed.record_sync(Duration::from_millis(ms));
+            }
+            observed.slow_sync().map(|quickest| quickest.as_millis())
+        };
+        assert_eq!(slow_sync_after(&[450; 8]), Some(450));
+        assert_eq!(slow_sync_after(&[3_000, 2_000, 3_000, 3_000, 3_000]), Some(2_000));
+        assert_eq!(slow_sync_after(&[450; 7]), None);
+        assert_eq!(slow_sync_after(&[399; 100]), None);
+        assert_eq!(slow_sync_after(&[60_000; 3]), None);
+        assert_eq!(slow_sync_after(&[2_000, 2_000, 5, 2_000, 2_000].repeat(20)), None);
     }
 }

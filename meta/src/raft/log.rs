@@ -20,6 +20,7 @@ use super::{
     Entry, LogId, TypeConfig, Vote,
     origin::Logged,
     store::{Store, StoreError},
+    timing::Timing,
 };
 
 pub(super) const KEY_VOTE: &[u8] = b"vote";
@@ -34,6 +35,7 @@ const FLUSH_QUEUE: usize = 1024;
 pub(crate) struct LogStore {
     reader: LogReader,
     logged: Logged,
+    timing: Arc<Timing>,
     flusher: mpsc::Sender<IOFlushed<TypeConfig>>,
     // Must be dropped after `flusher`, because closing that channel stops the thread.
     _thread: Joined,
@@ -59,7 +61,7 @@ pub(crate) struct LogReader {
 
 impl LogStore {
     /// Opens the log and starts its sync thread, which is joined on drop.
-    pub(crate) fn new(store: Store) -> Result<Self, StoreError> {
+    pub(crate) fn new(store: Store, timing: Arc<Timing>) -> Result<Self, StoreError> {
         let (flusher, queue) = mpsc::channel(FLUSH_QUEUE);
         let reader = LogReader { store: store.clone() };
         let path = store.dir().to_owned();
@@ -69,7 +71,7 @@ impl LogStore {
             .map_err(|source| StoreError::Io { path, source })?;
         let logged = Logged::read(&reader)?;
         logged.reached(reader.last()?.map_or(0, |last| last.index));
-        Ok(Self { reader, logged, flusher, _thread: Joined(Some(thread)) })
+        Ok(Self { reader, logged, timing, flusher, _thread: Joined(Some(thread)) })
     }
 
     /// A handle to the cluster id recorded in the log.
@@ -178,7 +180,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let mut batch = WriteBatch::default();
         self.reader.store.put_meta(&mut batch, KEY_VOTE, vote);
-        Ok(self.reader.store.write_synced(batch)?)
+        let save = || self.reader.store.write_synced(batch);
+        Ok(self.timing.time_vote(vote.leader_id.term, save)?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -189,22 +189,26 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let rows = self.store.disk().run_bulk(|| read_checkpoint(snapshot.path()))?;
-        let state = ClusterState::load(rows.iter().map(|(key, row)| (key, row)))
+        let disk = self.store.disk();
+        let rows = disk.run_bulk(|| read_checkpoint(snapshot.path()))?;
+        let state = disk
+            .run_bulk(|| ClusterState::load(rows.iter().map(|(key, row)| (key, row))))
             .map_err(|bad| StoreError::Malformed { key: bad.key })?;
         // Store the snapshot before replacing the rows: the log will be purged up to `meta`, and lagging
         // peers then need this snapshot. Any preceding log truncation must be durable first.
         self.store.sync()?;
-        self.store.disk().run_bulk(|| lock(&self.snapshots).keep(meta, &snapshot))?;
+        disk.run_bulk(|| lock(&self.snapshots).keep(meta, &snapshot))?;
         self.replace(meta, &rows)?;
         let revision = Revision(meta.last_log_id.map_or(0, |log_id| log_id.index));
-        *self.live.write() = View {
+        let view = View {
             state,
             feed: Feed::starting_after(revision),
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             ..View::default()
         };
+        // Waiting for the readers must not block a thread of Raft.
+        disk.run_bulk(|| *self.live.write() = view);
         self.live.announce(revision);
         Ok(())
     }

@@ -19,6 +19,7 @@ pub(crate) mod service;
 pub(crate) mod snapshot;
 pub(crate) mod store;
 pub(crate) mod subscribers;
+pub(crate) mod timing;
 pub(crate) mod verify;
 mod watermark;
 

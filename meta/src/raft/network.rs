@@ -61,8 +61,9 @@ pub(crate) struct Factory {
     pub(crate) origin: Origin,
     pub(crate) peers: Arc<Peers>,
     pub(crate) disk: Arc<DiskMonitor>,
-    /// Replaces openraft's suggestion of one heartbeat interval, which a slow disk or network exceeds.
-    pub(crate) append_timeout: Duration,
+    /// The limit of a request that may wait for the peer's disk. openraft suggests one heartbeat interval or election
+    /// timeout, which a slow disk or network exceeds.
+    pub(crate) sync_timeout: Duration,
     /// The limit of a request without entries. openraft sends no heartbeat while the previous one is outstanding.
     pub(crate) heartbeat_timeout: Duration,
 }
@@ -187,8 +188,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let Factory { peers, append_timeout, heartbeat_timeout, .. } = &self.local;
-        let limit = if rpc.entries.is_empty() { heartbeat_timeout } else { append_timeout };
+        let Factory { peers, sync_timeout, heartbeat_timeout, .. } = &self.local;
+        let limit = if rpc.entries.is_empty() { heartbeat_timeout } else { sync_timeout };
         if self.local.origin.is_raised() || rpc.entries.iter().any(raises_level) {
             self.check_target_release(*limit).await?;
         }
@@ -229,35 +230,31 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.ballot_client()?;
-        self.call(RPCTypes::Vote, option.hard_ttl(), &Ballot::from(rpc), |request| async move {
-            client.vote(request).await
-        })
-        .await
+        let send = |request| async move { client.vote(request).await };
+        self.call(RPCTypes::Vote, self.local.sync_timeout, &Ballot::from(rpc), send).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.ballot_client()?;
-        self.call(RPCTypes::Vote, option.hard_ttl(), &Ballot::from(rpc), |request| async move {
-            client.pre_vote(request).await
-        })
-        .await
+        let send = |request| async move { client.pre_vote(request).await };
+        self.call(RPCTypes::Vote, self.local.sync_timeout, &Ballot::from(rpc), send).await
     }
 
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
         let send = |request| async move { client.transfer_leader(request).await };
-        self.call(RPCTypes::TransferLeader, option.hard_ttl(), &rpc, send).await
+        self.call(RPCTypes::TransferLeader, self.local.sync_timeout, &rpc, send).await
     }
 
     async fn full_snapshot(
@@ -269,7 +266,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client().map_err(StreamingError::from)?;
         if self.local.origin.is_raised() {
-            let checked = self.check_target_release(self.local.append_timeout).await;
+            let checked = self.check_target_release(self.local.sync_timeout).await;
             checked.map_err(StreamingError::from)?;
         }
         let (parts, queue) = mpsc::channel(PARTS_AHEAD);

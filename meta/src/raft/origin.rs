@@ -76,24 +76,21 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    fn applied(&self) -> Option<String> {
-        self.live.read().state.cluster().map(|cluster| cluster.uuid.clone())
-    }
-
     /// Whether the applied state has a feature level that the releases before 0.4.0 do not support.
     pub(super) fn is_raised(&self) -> bool {
-        self.live.read().state.feature_level() >= OLDEST
+        self.live.feature_level() >= OLDEST
     }
 
     /// The highest index that the log or the state has held since start-up.
     pub(super) fn reached(&self) -> u64 {
-        self.logged.reached.load(Ordering::Acquire).max(self.live.read().revision().0)
+        self.logged.reached.load(Ordering::Acquire).max(self.live.revision().0)
     }
 
     /// Adds this node's cluster id to an outgoing message.
     pub(super) fn sign(&self, metadata: &mut MetadataMap) {
         let logged = || lock(&self.logged.init).as_ref().map(|(_, uuid)| uuid.clone());
-        if let Some(Ok(uuid)) = self.applied().or_else(logged).map(|uuid| uuid.parse()) {
+        let applied = self.live.cluster_id().map(str::to_owned);
+        if let Some(Ok(uuid)) = applied.or_else(logged).map(|uuid| uuid.parse()) {
             metadata.insert(CLUSTER, uuid);
         }
     }
@@ -101,7 +98,7 @@ impl Origin {
     /// Refuses to vote if this node is empty but the candidate's log, ending at `last`, shows an established
     /// cluster. This node may have lost acknowledged entries that the candidate never received.
     pub(super) fn check_may_vote(&self, metadata: &MetadataMap, last: u64) -> Result<(), Status> {
-        let knows_none = self.applied().is_none() && lock(&self.logged.init).is_none();
+        let knows_none = self.live.cluster_id().is_none() && lock(&self.logged.init).is_none();
         if knows_none && metadata.contains_key(CLUSTER) && last >= VOTES_FROM_NOTHING {
             tracing::error!(
                 "refusing to vote because this node has lost its data; replace it with a node that has a new id"
@@ -113,9 +110,9 @@ impl Origin {
 
     /// Rejects messages from another cluster. An uninitialised node accepts any sender.
     pub(super) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let Some(own) = self.applied() else { return Ok(()) };
+        let Some(own) = self.live.cluster_id() else { return Ok(()) };
         let theirs = metadata.get(CLUSTER).and_then(|uuid| uuid.to_str().ok());
-        if theirs == Some(own.as_str()) {
+        if theirs == Some(own) {
             return Ok(());
         }
         Err(Status::failed_precondition(format!("this node belongs to cluster {own}")))

@@ -1,6 +1,11 @@
 //! Addresses of the other meta nodes, and the connections used for elections.
 
-use std::{collections::BTreeMap, error::Error, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tidewater_proto::{
     meta_client::endpoint,
@@ -9,7 +14,7 @@ use tidewater_proto::{
 };
 use tonic::transport::Channel;
 
-use super::{acknowledged::Acknowledged, links::Links, network::MESSAGE_BYTES_MAX};
+use super::{acknowledged::Acknowledged, links::Links, network::MESSAGE_BYTES_MAX, timing::Timing};
 use crate::sync::lock;
 
 pub(super) type Client = RaftClient<Channel>;
@@ -19,6 +24,7 @@ pub(super) type Client = RaftClient<Channel>;
 pub(crate) struct Peers {
     pub(crate) acknowledged: Acknowledged,
     pub(crate) links: Links,
+    pub(crate) timing: Arc<Timing>,
     /// New addresses by node id and former address. They apply before the membership can record them, which
     /// needs a leader.
     moved: Mutex<BTreeMap<(u64, String), String>>,

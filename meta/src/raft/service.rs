@@ -186,6 +186,9 @@ impl raft_server::Raft for RaftService {
         if self.peers.links.opposes(message.vote.leader_id.voted_for) {
             return Err(Status::failed_precondition("this node cannot dial the candidate"));
         }
+        if self.peers.timing.awaits_election() {
+            return Err(Status::failed_precondition("an earlier election may still succeed"));
+        }
         answer(&self.raft.pre_vote(message).await.map_err(|error| failed(&error))?)
     }
 

@@ -232,10 +232,7 @@ impl Store {
             let space = rustix::fs::fstatvfs(lock).ok().filter(|space| space.f_blocks > 0);
             disk.set_free_bytes(space.map(|space| space.f_bavail.saturating_mul(space.f_frsize)));
             lock.write_all_at(b"\n", 0)?;
-            let began = std::time::Instant::now();
-            lock.sync_data()?;
-            disk.set_sync_time(began.elapsed());
-            Ok(())
+            disk.time_sync(|| lock.sync_data())
         })
     }
 

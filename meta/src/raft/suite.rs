@@ -41,7 +41,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for TempStor
     ) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("tempdir");
         let store = Store::open(dir.path(), 1).expect("new directory");
-        let log = LogStore::new(store.clone()).expect("log");
+        let log = LogStore::new(store.clone(), Arc::default()).expect("log");
         let (machine, _) = Machine::open(store).expect("machine");
         Ok((dir, log, machine))
     }
@@ -106,7 +106,7 @@ async fn found(dir: &Path, lengths: &Lengths) -> String {
         log.and_then(|log| log.set_len(*length)).expect("cut");
     }
     let store = Store::open(&left, 1).expect("opens again");
-    let mut log = LogStore::new(store.clone()).expect("log");
+    let mut log = LogStore::new(store.clone(), Arc::default()).expect("log");
     Machine::open(store).expect("machine");
     contents(&mut log).await
 }
@@ -251,7 +251,7 @@ async fn a_snapshot_that_cannot_be_persisted_is_not_installed() {
     follows.install_snapshot(&newer.meta, newer.snapshot).await.expect_err("not kept");
     drop((log, follows, older));
     let store = Store::open(dir.path(), 1).expect("opens again");
-    let mut log = LogStore::new(store.clone()).expect("log");
+    let mut log = LogStore::new(store.clone(), Arc::default()).expect("log");
     let (mut machine, _) = Machine::open(store).expect("machine");
     StorageHelper::new(&mut log, &mut machine)
         .with_id(1)

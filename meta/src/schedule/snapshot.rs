@@ -25,7 +25,7 @@ const STALL: Millis = 7_000;
 /// The longest hold of a first attempt is this, plus 1 ms per segment.
 const HOLD_MS_MIN: u32 = 1_000;
 /// Limit on any hold, well below the clients' default I/O timeout.
-const HOLD_MS_MAX: u32 = 16_000;
+pub(crate) const HOLD_MS_MAX: u32 = 16_000;
 
 /// The state of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -88,6 +88,7 @@ pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
         nodes: nodes.collect(),
         supported_level: SUPPORTED,
         health,
+        commit_allowance_ms: consensus.commit_allowance().as_millis() as u64,
         state_hash: format!("{:016x}", view.state.hash()),
         witnesses: view.state.witnesses().collect(),
         default_replicas: view.state.default_replicas().into(),

@@ -1,5 +1,8 @@
 //! Handlers for chunkserver registration, heartbeats and administration.
 
+use std::time::Duration;
+
+use futures::future::join3;
 use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{OLDEST, RELEASE_0_5, SUPPORTED},
@@ -34,6 +37,9 @@ use crate::{
 
 /// Maximum number of replicas per report.
 const COPIES_MAX: usize = 4_096;
+/// How long a heartbeat waits for its commits, which then continue without it. The server sends its next heartbeat only
+/// after the reply.
+const HEARTBEAT_COMMIT_WAIT: Duration = Duration::from_millis(150);
 
 pub(super) async fn register_server(
     consensus: &Consensus,
@@ -201,12 +207,12 @@ pub(super) async fn heartbeat(
             consensus.now(),
             server,
         );
-    if changed.is_some() {
-        let update = UpdateServer { devices: changed, ..UpdateServer::of(server) };
-        consensus.propose(Command::UpdateServer(update)).await?;
-    }
-    commit_certificates(consensus, server, &request.verified).await;
-    commit_log_reports(consensus, server, &request.logs).await;
+    let commits = join3(
+        commit_devices(consensus, server, changed),
+        commit_certificates(consensus, server, &request.verified),
+        commit_log_reports(consensus, server, &request.logs),
+    );
+    tokio::time::timeout(HEARTBEAT_COMMIT_WAIT, commits).await.ok();
     let view = consensus.view();
     let state = &view.state;
     let feature_level = state.feature_level();
@@ -231,6 +237,14 @@ pub(super) async fn heartbeat(
         keys_version: state.keys_version(),
         telemetry: telemetry.order(state, server),
     })
+}
+
+/// Commits the server's devices if they have changed. Every heartbeat repeats them.
+async fn commit_devices(consensus: &Consensus, server: ServerId, changed: Option<Vec<Device>>) {
+    if changed.is_some() {
+        let update = UpdateServer { devices: changed, ..UpdateServer::of(server) };
+        consensus.attempt(Command::UpdateServer(update), "devices were not committed").await;
+    }
 }
 
 /// Commits new verification results. The server repeats any result that fails to commit.

@@ -3,6 +3,7 @@
 
 mod detour;
 mod error;
+mod extension;
 pub mod forwarding;
 mod known;
 pub mod membership;
@@ -27,6 +28,7 @@ use crate::{
 };
 use futures::{
     StreamExt as _,
+    future::BoxFuture,
     stream::{self, FuturesUnordered, LocalBoxStream},
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -56,7 +58,7 @@ pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Timeouts for a call to the metadata cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct CallTimeouts {
-    /// Timeout for each attempt.
+    /// Timeout for each attempt. One of a second or more is extended while the leader is committing slowly.
     pub per_try: Duration,
     /// Timeout for the call, including all retries.
     pub total: Duration,
@@ -69,6 +71,7 @@ pub type News = LocalBoxStream<'static, Result<rpc::WatchReply, MetaError>>;
 pub struct MetaClient {
     /// Shared by concurrent calls. The lock is never held across an await.
     nodes: Arc<Mutex<Nodes>>,
+    may_outlast_total: bool,
     _subscription: Option<Arc<Subscription>>,
 }
 
@@ -150,7 +153,18 @@ impl MetaClient {
             endpoint(address)?;
         }
         let nodes = Nodes::new(addresses, credentials);
-        Ok(Self { nodes: Arc::new(Mutex::new(nodes)), _subscription: None })
+        Ok(Self {
+            nodes: Arc::new(Mutex::new(nodes)),
+            may_outlast_total: false,
+            _subscription: None,
+        })
+    }
+
+    /// Lets an attempt outlast the [total](CallTimeouts::total) timeout while the leader is committing slowly. This suits
+    /// a caller that would otherwise repeat the call.
+    #[must_use]
+    pub fn awaiting_slow_commits(self) -> Self {
+        Self { may_outlast_total: true, ..self }
     }
 
     fn nodes(&self) -> MutexGuard<'_, Nodes> {
@@ -377,14 +391,19 @@ impl MetaClient {
         };
         loop {
             let (route, channel, limit) = retries.begin_attempt().await?;
-            let (status, stage) = match timeout(limit, call(channel)).await {
-                Ok(Ok(response)) => {
+            let answer = tokio::select! {
+                biased;
+                answer = call(channel.clone()) => Some(answer),
+                () = retries.expiry(channel, limit) => None,
+            };
+            let (status, stage) = match answer {
+                Some(Ok(response)) => {
                     self.served(&route, response.metadata());
                     detour::answered(&self.nodes, &route, response.metadata());
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => (retries.answered(status), Stage::Call { is_silent: false }),
-                Err(_) => (retries.timed_out(limit)?, Stage::Call { is_silent: true }),
+                Some(Err(status)) => (retries.answered(status), Stage::Call { is_silent: false }),
+                None => (retries.timed_out(limit)?, Stage::Call { is_silent: true }),
             };
             retries.back_off(&route, status, stage).await?;
         }
@@ -426,6 +445,13 @@ impl Retries<'_> {
             self.awaited = Some(status.message().to_owned());
         }
         status
+    }
+
+    /// Completes when the attempt on `channel` has timed out.
+    fn expiry(&self, channel: Channel, limit: Duration) -> BoxFuture<'static, ()> {
+        let deadline = Some(self.deadline).filter(|_| !self.client.may_outlast_total);
+        let allowance = move || extension::allowance_of(channel.clone());
+        Box::pin(extension::expiry(limit, deadline, allowance))
     }
 
     /// Handles an attempt that timed out after `limit`. If the call's deadline shortened a retry, the call ends and the

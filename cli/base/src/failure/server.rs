@@ -134,7 +134,10 @@ impl From<MetaError> for Failure {
             MetaError::Config(error) => return Self::config(error.to_string()),
             MetaError::Store(error) => return error.into(),
             MetaError::Listen { .. } => (Code::Usage, FREE_ADDRESS),
-            MetaError::Raft { .. } | MetaError::Server(_) | MetaError::ServerGone => FAILED,
+            MetaError::Threads(_)
+            | MetaError::Raft { .. }
+            | MetaError::Server(_)
+            | MetaError::ServerGone => FAILED,
         };
         // The message already includes the source error.
         Self::new(code, error.to_string()).hint(hint)

@@ -21,6 +21,20 @@ pub(crate) fn hung_disks(_: &ClusterState, observed: &Observations) -> Vec<Probl
     problems.collect()
 }
 
+pub(crate) fn slow_disks(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
+    let slow = observed.meta_reports().filter(|(_, health)| health.slow_sync_ms > 0);
+    let problems = slow.map(|(id, health)| {
+        let place = state.meta_host(id.0).map_or_else(String::new, |host| format!(" on host {host}"));
+        let message = format!(
+            "its disk{place} takes at least {} ms for every sync, which delays changes, failovers and elections; move \
+             other load off the disk, or replace it",
+            health.slow_sync_ms
+        );
+        (id.to_string(), message)
+    });
+    problems.collect()
+}
+
 /// Names the nodes whose state differs from the majority's, or every compared node if no state has a majority.
 pub(crate) fn diverged(_: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let hashes = &observed.state_hashes;

@@ -31,6 +31,7 @@ use crate::{
     consensus::{Consensus, LEADER},
     diagnosis::Warnings,
     leader::health::peers::Probed,
+    threads::Executors,
 };
 
 const WATCH: &str = "/tidewater.v1.Meta/Watch";
@@ -49,6 +50,7 @@ pub(crate) struct Forwarder {
     credentials: Option<Credentials>,
     uplink: Uplink,
     announcer: Announcer,
+    executors: Executors,
 }
 
 /// Wraps the services of a node.
@@ -64,10 +66,11 @@ impl Forwarder {
         probed: Arc<Probed>,
         warnings: Arc<Warnings>,
         credentials: Option<Credentials>,
+        executors: Executors,
     ) -> Arc<Self> {
         let uplink = Uplink::new(Arc::clone(&consensus), credentials.clone());
         let announcer = Announcer::new(Arc::clone(&consensus));
-        Arc::new(Self { consensus, probed, warnings, credentials, uplink, announcer })
+        Arc::new(Self { consensus, probed, warnings, credentials, uplink, announcer, executors })
     }
 
     pub(crate) fn wrap(self: &Arc<Self>, inner: Routes) -> Forwarding {
@@ -76,7 +79,8 @@ impl Forwarder {
 
     fn authorized<S>(&self, inner: S) -> Authorized<S> {
         let consensus = Arc::clone(&self.consensus);
-        Authorized { consensus, warnings: Arc::clone(&self.warnings), inner }
+        let executors = self.executors.clone();
+        Authorized { consensus, warnings: Arc::clone(&self.warnings), executors, inner }
     }
 
     /// If the sender asks for forwarding and is eligible, returns the sender and the address that it cannot reach.

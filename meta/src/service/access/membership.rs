@@ -1,6 +1,6 @@
 //! Announces the cluster and its members in every reply, and refuses calls that are meant for another cluster.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use http::HeaderValue;
 use tidewater_proto::{
@@ -16,8 +16,6 @@ use crate::consensus::Consensus;
 
 pub(super) struct Announcer {
     consensus: Arc<Consensus>,
-    /// The id never changes, and a reply must not wait for the lock on the state.
-    cluster: OnceLock<String>,
 }
 
 /// Raft has its own membership, and a refused caller must learn nothing.
@@ -29,18 +27,12 @@ pub(super) fn is_announced_to(request: &Request) -> bool {
 
 impl Announcer {
     pub(super) fn new(consensus: Arc<Consensus>) -> Self {
-        Self { consensus, cluster: OnceLock::new() }
+        Self { consensus }
     }
 
     /// Empty until this node has joined a cluster.
     fn cluster(&self) -> &str {
-        if let Some(id) = self.cluster.get() {
-            return id;
-        }
-        match self.consensus.view().state.cluster() {
-            Some(cluster) => self.cluster.get_or_init(|| cluster.uuid.clone()),
-            None => "",
-        }
+        self.consensus.live.cluster_id().unwrap_or_default()
     }
 
     /// Returns the refusal if the caller expects another cluster at this address.

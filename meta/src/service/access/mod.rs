@@ -1,8 +1,10 @@
 //! Authorisation: one layer in front of all gRPC services applies the table in [`rules`].
 
+mod executors;
 mod forwarding;
 mod membership;
 mod read_only;
+mod refusal;
 mod rules;
 mod scope;
 mod sender;
@@ -33,6 +35,7 @@ use crate::{
         caller::{CALLER, caller},
     },
     diagnosis::Warnings,
+    threads::Executors,
 };
 
 pub(crate) use self::{forwarding::Forwarder, sender::Accepted};
@@ -66,6 +69,7 @@ pub(super) fn owner() -> String {
 struct Authorized<S> {
     consensus: Arc<Consensus>,
     warnings: Arc<Warnings>,
+    executors: Executors,
     inner: S,
 }
 
@@ -74,6 +78,7 @@ where
     S: tower::Service<http::Request<Body>, Response = http::Response<Body>>,
     S: Clone + Send + 'static,
     S::Future: Send,
+    S::Error: Send,
 {
     type Response = S::Response;
     type Error = S::Error;
@@ -84,6 +89,27 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let executor = executors::of(&self.executors, request.uri().path()).cloned();
+        let served = executors::run(executor, self.serve(request));
+        Box::pin(async move {
+            let mut reply = served.await?;
+            refusal::shorten(reply.headers_mut());
+            Ok(reply)
+        })
+    }
+}
+
+impl<S> Authorized<S>
+where
+    S: tower::Service<http::Request<Body>, Response = http::Response<Body>>,
+    S: Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
+{
+    fn serve(
+        &mut self,
+        request: http::Request<Body>,
+    ) -> BoxFuture<'static, Result<S::Response, S::Error>> {
         // A withdrawn node's state is stale, and its Raft core may never answer.
         if let Some(withdrawal) = &*self.consensus.disk.withdrawal.borrow()
             && request.uri().path() != "/tidewater.v1.Meta/Status"
