@@ -262,7 +262,7 @@ impl Agent {
     pub async fn leave(mut self) {
         self.tasks.shutdown().await;
         let probed = self.probed.borrow().clone();
-        let closing: Vec<_> = probed.iter().map(Volume::close).collect();
+        let closing: Vec<_> = probed.into_iter().map(Volume::close).collect();
         drop(timeout(LEAVE_TIMEOUT, futures::future::join_all(closing)).await);
     }
 }

@@ -122,6 +122,8 @@ impl Tasks<'_> {
             TakeOver::Never if !was_held => open,
             // A recorded attachment is this gateway's own, so it is replaced under any policy.
             TakeOver::Never | TakeOver::Own => open.take_over_own(),
+            // A take-over alone would leave behind the earlier run's attachment if that one is shared or read-only.
+            TakeOver::Any if was_held => open.take_over_own().take_over(),
             TakeOver::Any => open.take_over(),
         };
         let opened =
