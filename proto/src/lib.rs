@@ -20,6 +20,7 @@
 //! | [`host_name`] | this host's name in the cluster |
 //! | [`aligned`] | pooled buffers for direct I/O |
 //! | [`atomic_file`] | atomic replacement of small files |
+//! | [`file_system`] | copy-on-write file systems |
 //! | [`mount_table`] | the kernel's mount tables |
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
 
@@ -32,6 +33,7 @@ pub mod coded;
 pub mod entry;
 pub mod erasure;
 pub mod feature_level;
+pub mod file_system;
 pub mod gate_lease;
 pub mod geometry;
 pub mod grants;

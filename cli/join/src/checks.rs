@@ -10,9 +10,12 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tidewater_base::{
     config::{self, ChunkserverFile, MetaFile},
     failure::{Code, Failure},
-    file_system::check_on_disk,
+    file_system::{check_on_disk, existing},
 };
-use tidewater_proto::tls::{CA_FILE, Identity, Role, key_pair_files};
+use tidewater_proto::{
+    file_system::CopyOnWrite,
+    tls::{CA_FILE, Identity, Role, key_pair_files},
+};
 
 use super::{
     machine::Machine,
@@ -76,6 +79,9 @@ pub(super) fn options(machine: &Machine, args: &MachineArgs, start: Start) -> Re
     }
     for directory in &directories {
         check_on_disk(directory)?;
+        if let Some(kind) = existing(directory).ok().and_then(CopyOnWrite::of) {
+            eprintln!("warning: {}: {}", directory.display(), kind.advice());
+        }
         let closed = CLOSED_TO_UNITS.into_iter().find(|top| directory.starts_with(top));
         if let Some(top) = closed
             && start == Start::Systemd

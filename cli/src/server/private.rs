@@ -26,6 +26,7 @@ pub(super) const META: &[&str] =
     &["db", "durable", "history", "lock", "planner.json", "planner.tmp", "snapshots", "stale"];
 pub(super) const CHUNKSERVER: &[&str] = &[
     "ballast",
+    "ballast-inodes",
     "catalog",
     "cluster-crl.pem",
     "identity.json",
