@@ -207,6 +207,10 @@ impl Disk for FaultyDisk {
     fn list(&self) -> Result<Vec<String>, DiskError> {
         self.disk.list()
     }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        self.disk.remove(name)
+    }
 }
 
 impl FaultyFile {

@@ -48,6 +48,7 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(crate) fn start(&mut self, store: &Arc<Store>) {
+        store.set_feature_level(tidewater_proto::feature_level::SUPPORTED);
         self.watchdog = Some(Watchdog::new(Arc::clone(store)));
         self.store = Arc::downgrade(store);
     }
