@@ -208,6 +208,7 @@ impl ControlLoop {
         }
         if !reply.register {
             self.stats.store.watched.set_pause_limit(Duration::from_millis(reply.pause_limit_ms));
+            self.stats.store.set_feature_level(reply.feature_level);
         }
         if reply.register {
             match self.register_again(&known.servers).await {

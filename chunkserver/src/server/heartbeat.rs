@@ -39,12 +39,17 @@ impl HeartbeatStats {
     ) -> rpc::HeartbeatRequest {
         let hears = self.hearing.since(now, HEARS);
         let unreadable = self.counters.iter().flat_map(|shard| shard.unreadable.get()).collect();
+        let host = &self.store.host;
+        let low_file_systems = host.low_file_systems(&self.store);
+        let low_names = low_file_systems.iter().map(|low| low.device.clone());
         rpc::HeartbeatRequest {
             health: Some(rpc::ProcessHealth {
                 unreadable,
                 activations: self.counters.iter().flat_map(|c| c.activations.get()).collect(),
                 late_scrub: self.late_scrub(),
-                low_file_systems: self.store.in_service().filter_map(low_file_system).collect(),
+                copy_on_write_disks: low_names.filter(|name| host.is_copy_on_write(name)).collect(),
+                low_file_systems,
+                full_disks: host.full.names(),
                 sick_disks: self.store.watched.sick(),
                 paused_devices: self.store.watched.paused(),
                 paused_replicas: self
@@ -124,11 +129,6 @@ pub(super) fn configured(device: &DeviceConfig) -> rpc::Device {
         used_bytes: 0,
         failed: false,
     }
-}
-
-fn low_file_system(device: &Device) -> Option<rpc::LowFileSystem> {
-    let free_bytes = device.host_shortage()?;
-    Some(rpc::LowFileSystem { device: device.name().to_owned(), free_bytes })
 }
 
 /// Returns the current capacity, usage and health of each device.

@@ -69,6 +69,9 @@ pub use control_loop::HEARTBEAT;
 pub use heartbeat::HEARS;
 pub use runs::accept_stale_directory;
 
+/// The pause between attempts to start on a full file system.
+const SPACE_PAUSE: Duration = Duration::from_secs(2);
+
 /// An error that prevents the server from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -118,6 +121,17 @@ pub enum ServerError {
     /// Not returned since 0.4.0, in which devices return to service without a restart.
     #[error("a failed device works again")]
     Recovered,
+}
+
+impl ServerError {
+    /// Whether the server may start once its file systems have space.
+    fn lacks_space(&self) -> bool {
+        match self {
+            Self::Identity(IdentityError::Io { source, .. }) => store::disk::lacks_space(source),
+            Self::Store(error) => error.lacks_space(),
+            _ => false,
+        }
+    }
 }
 
 /// Live counters for the metrics endpoint.
@@ -195,6 +209,8 @@ impl ServerMetrics {
 /// Runs a chunkserver until `shutdown` resolves and other servers have taken over, which may take a few
 /// seconds. Calls `on_ready` once the server is registered and serving.
 ///
+/// A server that has been set up waits for space on a full file system, because it must record its run before it serves.
+///
 /// # Errors
 ///
 /// [`ServerError`] if it cannot start, or its storage fails.
@@ -207,6 +223,31 @@ pub async fn run(
         return Err(ServerError::Nothing);
     }
     check_addresses(&config)?;
+    let mut on_ready = Some(on_ready);
+    let mut has_waited = false;
+    tokio::pin!(shutdown);
+    loop {
+        match run_once(config.clone(), &mut on_ready, &mut shutdown).await {
+            Err(error) if error.lacks_space() && store::is_set_up(&config.store) => {
+                if !std::mem::replace(&mut has_waited, true) {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(error, "the start waits for space or inodes on the file system");
+                }
+            }
+            result => return result,
+        }
+        if tokio::time::timeout(SPACE_PAUSE, &mut shutdown).await.is_ok() {
+            return Ok(());
+        }
+    }
+}
+
+/// Makes one attempt to start, and then runs the server.
+async fn run_once(
+    config: ChunkserverConfig,
+    on_ready: &mut Option<impl FnOnce(ServerMetrics)>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
     // The directory must stay locked until the shard threads have exited.
     let mut directory =
         DataDirectory::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
@@ -224,6 +265,7 @@ pub async fn run(
     let result = match started {
         Ok(Some((control_loop, mut reports))) => {
             let stats = &control_loop.stats;
+            let on_ready = on_ready.take().expect("only a start that has failed is repeated");
             on_ready(ServerMetrics {
                 shards: stats.counters.clone(),
                 usage: Arc::clone(&stats.usage),

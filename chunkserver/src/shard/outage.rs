@@ -113,6 +113,7 @@ impl Shard {
         let replicas = &self.replicas;
         self.store.release_held(|id| released.contains(&id));
         self.store.rewind_held(|id| replicas.is_spare(id, now) && !replicas.is_held_learner(id));
+        self.store.evict_held();
         let remaining = self.store.held().filter(|id| replicas.lost.contains_key(id));
         self.local.counters.paused.set(remaining.collect());
         self.local.wake();

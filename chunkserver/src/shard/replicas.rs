@@ -462,7 +462,7 @@ impl Shard {
         }
         let budget = self.store.measure(claimed.len() as u64, self.replicas.owned.len() as u64);
         self.space.look(budget, self.local.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
-        self.store.destaging.resume();
+        self.store.resume();
         self.announce_room();
         self.drain();
         let short = self.space.room() != Room::ANY;
