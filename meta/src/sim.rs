@@ -9,6 +9,7 @@ mod migration;
 mod paths;
 mod planner;
 mod snapshot;
+mod starvation;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 

@@ -2,7 +2,7 @@
 //! and reports. Failed calls are repeated by the next heartbeat, the watch or the shards.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -14,6 +14,7 @@ use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
     reason::Reason,
     record::ServerAddress,
+    resources::cpu,
     rpc,
 };
 use tokio::{
@@ -107,6 +108,7 @@ impl ControlLoop {
         let leaving = CancellationToken::new();
         let (telemetry, orders) = tokio::sync::watch::channel(rpc::TelemetryOrder::default());
         let prober = Prober::new(self.registration.cluster.clone());
+        let shortage = Cell::new(rpc::CpuShortage::None);
         let leave = async {
             stop.await;
             leaving.cancel();
@@ -114,7 +116,8 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            result = self.heartbeats(&leaving, &telemetry, &prober) => result,
+            result = self.heartbeats(&leaving, &telemetry, &prober, &shortage) => result,
+            () = cpu::watch(|measured| shortage.set(measured)) => Ok(()),
             () = prober.run() => Ok(()),
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
@@ -137,6 +140,7 @@ impl ControlLoop {
         leaving: &CancellationToken,
         telemetry: &tokio::sync::watch::Sender<rpc::TelemetryOrder>,
         prober: &Prober,
+        shortage: &Cell<rpc::CpuShortage>,
     ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,6 +166,8 @@ impl ControlLoop {
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
             prober.complete(beat.paths.get_or_insert_default());
+            beat.paths.get_or_insert_default().stalled |= shortage.get() != rpc::CpuShortage::None;
+            beat.health.get_or_insert_default().set_cpu_shortage(shortage.get());
             match self.control().heartbeat(beat).await {
                 Ok(reply) if leaving && reply.may_leave => return Ok(()),
                 Ok(reply) => {

@@ -31,6 +31,7 @@ impl Consensus {
             node: self.id,
             leader: leader.filter(|_| !self.is_withdrawn()).unwrap_or_default(),
             links: links.own(),
+            cpu_shortage: links.own_shortage().into(),
         }
     }
 

@@ -207,6 +207,13 @@ findings! {
         source: Scan,
         remedy: "Start the remaining chunkservers, or finish the restore without them.",
     }
+    /// A meta node or a chunkserver has been unable to run for two thirds of the time, for more than 10 s.
+    CpuStarved = "CPU_STARVED" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::cpu::starved),
+        remedy: "Raise the process's CPU limit, or take other load off its host.",
+    }
     /// A read or the scrub found corrupt blocks that no replica could repair.
     DataUnreadable = "DATA_UNREADABLE" {
         severity: Error,

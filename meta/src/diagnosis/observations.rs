@@ -32,6 +32,8 @@ pub(crate) struct Observations {
     pub(crate) peers: BTreeMap<MetaId, ProbeResult>,
     pub(crate) state_hashes: HashComparisons,
     pub(crate) meta_paths: MetaPathFaults,
+    /// The meta nodes with a lasting shortage of CPU time, which may be too slow to answer a probe.
+    pub(crate) starved_nodes: Vec<MetaId>,
     pub(crate) servers: Statuses,
     /// The heartbeats of chunkservers and clients, and the probes between them.
     pub(crate) detector: Detector,
@@ -48,7 +50,7 @@ pub(crate) struct Observations {
 }
 
 /// The broken paths that lead to meta nodes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct MetaPathFaults {
     /// The lasting faults between meta nodes.
     pub(crate) links: BTreeMap<Link, rpc::MetaLinkFault>,

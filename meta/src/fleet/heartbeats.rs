@@ -1,4 +1,5 @@
-//! Decides from heartbeats which servers are alive.
+//! Decides from heartbeats which servers are alive. Silence does not count while the leader itself is slow, unless the
+//! leader has kept hearing the other servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,13 @@ use tidewater_proto::{
 use super::{Millis, latencies::Sample, restarts::Presence};
 use crate::state::rows::Device;
 
+/// A slow leader stops excusing a server's silence after this many failure timeouts, once it has handled
+/// [`SLOW_ROUNDS`] heartbeats per server.
+pub(crate) const SLOW_TIMEOUTS: u64 = 5;
+const SLOW_ROUNDS: u64 = 10;
+/// The failure timeouts after which no silence is excused, however few heartbeats have arrived.
+const SLOW_TIMEOUTS_MAX: u64 = 120;
+
 /// A server's liveness as judged by the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Liveness {
@@ -22,7 +30,7 @@ pub(crate) enum Liveness {
     Leaving,
     /// No heartbeat for the full failure timeout.
     Dead {
-        /// Time of the last heartbeat, or the start of the grace period if later.
+        /// The start of the silence, without the part that is excused.
         since: Millis,
     },
 }
@@ -53,6 +61,13 @@ pub(crate) struct Heartbeat {
     pub(crate) health: rpc::ProcessHealth,
 }
 
+impl Heartbeat {
+    /// Whether the server lacks CPU time, so that its timeouts and latencies say little about its peers.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.health.cpu_shortage() != rpc::CpuShortage::None
+    }
+}
+
 /// What happened to a server between a heartbeat and the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gap {
@@ -63,9 +78,20 @@ pub(super) enum Gap {
     Failure,
 }
 
+/// The leader's clocks at the start of a silence.
+#[derive(Clone, Copy, Debug, Default)]
+struct Clocks {
+    /// Timeouts run from here. It advances while the silence is excused.
+    time: Millis,
+    /// The time that the leader has run. A pause counts as one failure timeout at most.
+    run: Millis,
+    heartbeats: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 struct Seen {
     at: Millis,
+    silence: Clocks,
     beat: Option<Heartbeat>,
     /// Whether a heartbeat has followed the registration. Until then, silence is part of the start.
     has_started: bool,
@@ -76,11 +102,14 @@ struct Seen {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Heartbeats {
     dead_after: Millis,
-    /// Start of the grace period after an election or a local stall. Timeouts run from here at the earliest.
-    grace_from: Millis,
+    /// The clocks at the last tick.
+    clocks: Clocks,
+    /// The silence of the servers that have sent no heartbeat in this term.
+    unheard: Clocks,
+    /// The time of the last [`Self::pulse`], and whether the leader was slow then.
+    pulse: Option<(Millis, bool)>,
     /// The deadline for servers to convert their data directories after an old cluster's feature level was raised.
     converted_by: Millis,
-    last_tick: Millis,
     seen: BTreeMap<ServerId, Seen>,
     /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
     /// until its first heartbeat.
@@ -89,24 +118,56 @@ pub(crate) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new(dead_after: Millis, now: Millis) -> Self {
-        Self { dead_after, grace_from: now, last_tick: now, ..Self::default() }
+        let clocks = Clocks { time: now, ..Clocks::default() };
+        Self { dead_after, clocks, unheard: clocks, ..Self::default() }
     }
 
     pub(super) fn next_term(&self, now: Millis) -> Self {
-        Self { converted_by: self.converted_by, ..Self::new(self.dead_after, now) }
+        let pulse = self.pulse.map(|(_, is_slow)| (now, is_slow));
+        Self { converted_by: self.converted_by, pulse, ..Self::new(self.dead_after, now) }
     }
 
-    /// Must be called regularly. A long gap means that this process stalled and missed heartbeats, so the
-    /// grace period restarts.
+    /// Must be called regularly. A long gap means that this process stalled and missed heartbeats.
     pub(crate) fn tick(&mut self, now: Millis) {
-        if now.saturating_sub(self.last_tick) > self.dead_after / 2 {
-            self.grace_from = now;
+        let gap = now.saturating_sub(self.clocks.time);
+        self.clocks.time = now;
+        self.clocks.run += gap.min(self.dead_after);
+        if gap > self.dead_after / 2 {
+            self.excuse(gap, now);
         }
-        self.last_tick = now;
+    }
+
+    /// Takes the leader's latest measurement of its own CPU time.
+    pub(crate) fn pulse(&mut self, shortage: rpc::CpuShortage, now: Millis) {
+        self.tick(now);
+        let is_slow = shortage != rpc::CpuShortage::None;
+        if let Some((before, _)) = self.pulse.replace((now, is_slow)).filter(|_| is_slow) {
+            self.excuse(now.saturating_sub(before), now);
+        }
+    }
+
+    /// Takes the last `period` off each silence. After a long one, servers get a full timeout to reconnect.
+    fn excuse(&mut self, period: Millis, now: Millis) {
+        let Self { dead_after, clocks, .. } = *self;
+        let rounds = SLOW_ROUNDS * self.seen.len().max(1) as u64;
+        for start in self.seen.values_mut().map(|seen| &mut seen.silence).chain([&mut self.unheard])
+        {
+            let was_dead = start.time + dead_after + period <= now;
+            let has_heard_others = clocks.heartbeats - start.heartbeats >= rounds;
+            let timeouts = if has_heard_others { SLOW_TIMEOUTS } else { SLOW_TIMEOUTS_MAX };
+            if !was_dead && clocks.run - start.run < timeouts * dead_after {
+                start.time =
+                    if period > dead_after / 2 { now } else { now.min(start.time + period) };
+            }
+        }
+    }
+
+    pub(crate) fn is_leader_slow(&self) -> bool {
+        self.pulse.is_some_and(|(_, is_slow)| is_slow)
     }
 
     pub(crate) fn last_tick(&self) -> Millis {
-        self.last_tick
+        self.clocks.time
     }
 
     /// Starts the failure timeout at `until` for the servers that have not reported with a current release.
@@ -141,6 +202,8 @@ impl Heartbeats {
         };
         seen.has_started = was_serving && !is_new_run;
         seen.presence.heard(now, beat.leaving);
+        self.clocks.heartbeats += u64::from(now > seen.at);
+        seen.silence = self.clocks;
         seen.at = now;
         seen.beat = Some(beat);
         gap
@@ -162,21 +225,22 @@ impl Heartbeats {
         let is_older = |beat: &Heartbeat| beat.older_level.is_some_and(|level| level < OLDEST);
         let may_be_converting = self.beat(server).is_none_or(is_older);
         let converted_by = if may_be_converting { self.converted_by } else { 0 };
-        self.judge_from(self.grace_from.max(converted_by), server, now)
+        self.judge_from(converted_by, server, now)
     }
 
     /// Like [`Self::judge`], but without the grace period for converting a directory. Shows whether the server's last run
     /// has ended.
     pub(crate) fn judge_last_run(&self, server: ServerId, now: Millis) -> Liveness {
-        self.judge_from(self.grace_from, server, now)
+        self.judge_from(0, server, now)
     }
 
     fn judge_from(&self, grace_from: Millis, server: ServerId, now: Millis) -> Liveness {
-        let heard = self.seen.get(&server).map_or(0, |seen| seen.at);
-        let since = heard.max(grace_from);
+        let since = self.silent_since(server).max(grace_from);
         if self.beat(server).is_none() && self.joined_after.is_some_and(|newest| server > newest) {
             return Liveness::Dead { since };
         }
+        // A pulse that is overdue means that the leader has stalled, and has yet to notice.
+        let now = if self.pulse.is_some() { now.min(self.clocks.time) } else { now };
         let silent = now.saturating_sub(since);
         if silent >= self.dead_after {
             Liveness::Dead { since }
@@ -189,11 +253,14 @@ impl Heartbeats {
         }
     }
 
-    /// The time of the server's last heartbeat in this term, and the length of its silence, counted from `grace_from` at
-    /// the earliest.
+    /// The time of the server's last heartbeat in this term, and the length of its unexcused silence.
     pub(crate) fn last_heard(&self, server: ServerId, now: Millis) -> (Option<Millis>, Millis) {
         let heard = self.seen.get(&server).map(|seen| seen.at);
-        (heard, now.saturating_sub(heard.unwrap_or(0).max(self.grace_from)))
+        (heard, now.saturating_sub(self.silent_since(server)))
+    }
+
+    fn silent_since(&self, server: ServerId) -> Millis {
+        self.seen.get(&server).map_or(self.unheard.time, |seen| seen.silence.time)
     }
 
     pub(super) fn beat(&self, server: ServerId) -> Option<&Heartbeat> {

@@ -73,11 +73,10 @@ impl Latencies {
     pub(super) fn edges(&mut self, now: Millis, factor: u64) -> Vec<Edge> {
         self.samples.retain(|_, (at, _)| now.saturating_sub(*at) <= SAMPLE_TTL);
         let edges = self.samples.iter().map(|(&(observer, subject), &(at, sample))| {
-            if self.is_excused(observer, at, sample, factor) {
-                return Edge { observer, subject, micros: 0, measured_us: None };
-            }
-            let measured_us = Some(sample.micros + sample.deducted_us);
-            Edge { observer, subject, micros: sample.micros, measured_us }
+            let is_excused = self.is_excused(observer, at, sample, factor);
+            let measured_us = (!is_excused).then_some(sample.micros + sample.deducted_us);
+            let micros = if is_excused { 0 } else { sample.micros };
+            Edge { measured_us, ..Edge::new(observer, subject, micros) }
         });
         edges.collect()
     }

@@ -26,7 +26,7 @@ use self::{
     slowness::{Edge, Limits, Tiers},
 };
 pub(crate) use self::{
-    heartbeats::{Heartbeat, Liveness},
+    heartbeats::{Heartbeat, Liveness, SLOW_TIMEOUTS},
     status::{ServerStatus, Statuses, assess},
 };
 use crate::state::ClusterState;
@@ -113,7 +113,9 @@ impl Detector {
         for (server, at) in self.returns.drain(..) {
             probation.returned(server, at);
         }
-        let is_excused = |id| !live.contains(&id) || self.beat(id).is_some_and(|beat| beat.low);
+        let is_excused = |id| {
+            !live.contains(&id) || self.beat(id).is_some_and(|beat| beat.low || beat.is_starved())
+        };
         probation.prune(state, is_excused, now);
         self.standings = probation.standings(self.heartbeats.servers_heard(), now);
     }
@@ -134,6 +136,9 @@ impl Detector {
         let mut edges = self.latencies.edges(now, factor);
         // Lost packets look like latency, but only the probes can show which end loses them.
         edges.retain(|edge| !self.paths.has_failed_lately(edge.observer, edge.subject));
+        for edge in &mut edges {
+            edge.is_observer_starved = self.beat(edge.observer).is_some_and(Heartbeat::is_starved);
+        }
         edges
     }
 }

@@ -1,7 +1,7 @@
 //! The history of each server's failures: its crashes and silences, and its attempts to join replica sets.
 //!
-//! Probation ends by itself, and only lowers a server's priority. A set without another choice waits for at most
-//! [`SPARE_BACKOFF_MAX`] before it tries the server again.
+//! Probation ends by itself, and only lowers a server's priority. A set that cannot serve waits for at most
+//! [`REJOIN_BACKOFF_MAX`] before it tries the server again.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ const STAYED_AFTER: Millis = 2 * REJOIN_BACKOFF_MAX;
 const REJOIN_FORGOTTEN_AFTER: Millis = 60_000;
 /// The delay before a spare is tried again. Without it, a server that cannot reach the primary would be chosen repeatedly.
 const SPARE_BACKOFF_MIN: Millis = 2_000;
-pub(super) const SPARE_BACKOFF_MAX: Millis = 16_000;
+const SPARE_BACKOFF_MAX: Millis = 16_000;
 /// How long a segment avoids a server that ran out of space for it.
 const NO_SPACE_FOR: Millis = 60 * 60_000;
 
@@ -57,7 +57,8 @@ enum Role {
 /// A server's attempts to join one replica set.
 #[derive(Clone, Copy, Debug, Default)]
 struct Attempts {
-    first: Millis,
+    /// When a former member began to fail, or when a spare was last tried.
+    since: Millis,
     /// The earliest time of the next attempt, and the latest delay.
     due: Millis,
     backoff: Millis,
@@ -141,11 +142,18 @@ impl Probation {
         attempts.backoff =
             Backoff::new(SPARE_BACKOFF_MIN, SPARE_BACKOFF_MAX).after(attempts.backoff);
         attempts.due = attempts.due.max(now + attempts.backoff);
+        attempts.since = now;
     }
 
     /// The time from which the segment may use the server as a spare again, if it has tried the server lately.
-    pub(crate) fn spare_due(&self, segment: SegmentId, server: ServerId) -> Option<Millis> {
-        self.attempts(server, Role::Spare(segment)).map(|attempts| attempts.due)
+    pub(crate) fn spare_due(
+        &self,
+        segment: SegmentId,
+        server: ServerId,
+        is_blocked: bool,
+    ) -> Option<Millis> {
+        let Attempts { since, due, .. } = *self.attempts(server, Role::Spare(segment))?;
+        Some(if is_blocked { due.min(since + REJOIN_BACKOFF_MAX) } else { due })
     }
 
     /// Records that a learner was abandoned for lack of space, and counts it as failing since `first`, so that spares take
@@ -159,8 +167,13 @@ impl Probation {
         now: Millis,
     ) {
         self.attempts_mut(learner.server, Role::Spare(segment)).due = now + NO_SPACE_FOR;
-        *self.attempts_mut(learner.server, Role::Former(learner.replica)) =
-            Attempts { first, due: now, backoff: REJOIN_BACKOFF_MAX, as_of, has_rejoined: true };
+        *self.attempts_mut(learner.server, Role::Former(learner.replica)) = Attempts {
+            since: first,
+            due: now,
+            backoff: REJOIN_BACKOFF_MAX,
+            as_of,
+            has_rejoined: true,
+        };
     }
 
     /// Whether a former member may rejoin now. An epoch change after [`rejoined`](Self::rejoined) means that it
@@ -172,7 +185,7 @@ impl Probation {
         as_of: (RunId, Epoch),
         now: Millis,
     ) -> bool {
-        let fresh = Attempts { first: now, due: now, as_of, ..Attempts::default() };
+        let fresh = Attempts { since: now, due: now, as_of, ..Attempts::default() };
         let history = self.0.entry(former.server).or_default();
         let known = history.attempts.entry(Role::Former(former.replica)).or_insert(fresh);
         let has_left = known.has_rejoined && known.as_of != as_of;
@@ -196,10 +209,17 @@ impl Probation {
         self.attempts_mut(former.server, Role::Former(former.replica)).has_rejoined = true;
     }
 
+    /// Forgets a former member's attempts, because their failure has another cause.
+    pub(crate) fn pardon(&mut self, former: &Member) {
+        if let Some(history) = self.0.get_mut(&former.server) {
+            history.attempts.remove(&Role::Former(former.replica));
+        }
+    }
+
     /// When a former member started flapping, or `None` if it is stable or its server has restarted.
     pub(crate) fn failing_since(&self, former: &Member, run: RunId, now: Millis) -> Option<Millis> {
         let known = self.attempts(former.server, Role::Former(former.replica))?;
         let has_stayed = known.has_rejoined && now > known.due + STAYED_AFTER;
-        (known.backoff > 0 && known.as_of.0 == run && !has_stayed).then_some(known.first)
+        (known.backoff > 0 && known.as_of.0 == run && !has_stayed).then_some(known.since)
     }
 }

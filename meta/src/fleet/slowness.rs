@@ -70,11 +70,13 @@ pub(crate) struct Edge {
     /// The entire latency, or `None` if backpressure distorted it. The baseline must use this: `micros` is often 0 on a busy
     /// server, and any disk is slow compared with that.
     pub(crate) measured_us: Option<u64>,
+    /// The observer lacks CPU time, so the edge is no evidence against its subject.
+    pub(crate) is_observer_starved: bool,
 }
 
 impl Edge {
     pub(crate) fn new(observer: ServerId, subject: ServerId, micros: u64) -> Self {
-        Self { observer, subject, micros, measured_us: Some(micros) }
+        Self { observer, subject, micros, measured_us: Some(micros), is_observer_starved: false }
     }
 
     fn is_own(&self) -> bool {
@@ -280,7 +282,10 @@ fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
         own.sort_by_key(|edge| Reverse(edge.micros));
         return own.into_iter().map(|edge| edge.subject).collect();
     }
-    let ends: BTreeSet<ServerId> = slow.iter().flat_map(|e| [e.observer, e.subject]).collect();
+    let ends: BTreeSet<ServerId> = slow
+        .iter()
+        .flat_map(|e| [e.observer, if e.is_observer_starved { e.observer } else { e.subject }])
+        .collect();
     let count =
         |edges: &[Edge], server| edges.iter().filter(|e| !e.is_own() && e.touches(server)).count();
     let rank = |&server: &ServerId| {

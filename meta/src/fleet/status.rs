@@ -2,10 +2,16 @@
 
 use std::{collections::BTreeMap, ops::Index, sync::LazyLock};
 
-use tidewater_proto::ids::{ReplicaId, ServerId};
+use tidewater_proto::{
+    ids::{ReplicaId, ServerId},
+    rpc::CpuShortage,
+};
 
 use super::{Detector, Liveness, Millis, probation::Standing, restarts::Presence};
 use crate::state::{ClusterState, rows::ServerRow};
+
+/// How long a reported shortage of CPU time explains that a server sends no heartbeats.
+const SHORTAGE_TTL: Millis = 10_000;
 
 /// The default is a sound server that has not sent a heartbeat in this term.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,11 +46,16 @@ pub(crate) struct Disks {
 pub(crate) struct Speed {
     /// If the server is marked as slow, the part of that time in which it has not been fast.
     pub(crate) slow_for: Option<Millis>,
+    pub(crate) cpu_shortage: CpuShortage,
 }
 
 impl Speed {
     pub(crate) fn is_slow(self) -> bool {
         self.slow_for.is_some()
+    }
+
+    pub(crate) fn is_starved(self) -> bool {
+        self.cpu_shortage != CpuShortage::None
     }
 }
 
@@ -66,6 +77,7 @@ pub(crate) fn assess(row: &ServerRow, detector: &Detector, now: Millis) -> Serve
     let liveness = detector.judge(server, now);
     let beat = detector.beat(server);
     let current = beat.filter(|_| !liveness.is_dead());
+    let recent = beat.filter(|_| detector.heartbeats.last_heard(server, now).1 < SHORTAGE_TTL);
     let paused = detector.paused.range((server, ReplicaId(0))..=(server, ReplicaId(u64::MAX)));
     ServerStatus {
         liveness,
@@ -79,7 +91,10 @@ pub(crate) fn assess(row: &ServerRow, detector: &Detector, now: Millis) -> Serve
             is_sick: current.is_some_and(|beat| !beat.health.sick_disks.is_empty()),
             paused: paused.map(|(&(_, replica), &since)| (replica, since)).collect(),
         },
-        speed: Speed { slow_for: row.slow.then(|| detector.slowness.slow_for(row)) },
+        speed: Speed {
+            slow_for: row.slow.then(|| detector.slowness.slow_for(row)),
+            cpu_shortage: recent.map_or(CpuShortage::None, |beat| beat.health.cpu_shortage()),
+        },
         probation: detector.standings.get(&server).copied().unwrap_or_default(),
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::DerefMut, sync::Arc};
 use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use crate::{
-    fleet::{Millis, Statuses},
+    fleet::{Millis, SLOW_TIMEOUTS, Statuses},
     schedule::{Overview, Planner, Timeouts, World, roster},
     state::{
         ClusterState,
@@ -23,13 +23,17 @@ pub(crate) fn plan(
     state: &ClusterState,
     mut overview: impl DerefMut<Target = Overview>,
     now: Millis,
-    timeouts: Timeouts,
+    mut timeouts: Timeouts,
     sizes: Sizes<'_>,
 ) -> Vec<Command> {
     hand_over(planner, state, &mut overview, now);
     let detector = &mut overview.detector;
     detector.review(state, &mut planner.probation, now);
     let servers = Statuses::of_all(state, detector, now);
+    if detector.heartbeats.is_leader_slow() {
+        // The reports of activations wait for this node.
+        timeouts.activation *= SLOW_TIMEOUTS;
+    }
     let mut commands = Vec::new();
     if state.restoring().is_none() {
         for (server, slow) in detector.compare_speeds(state, &servers, &timeouts.slow, now) {

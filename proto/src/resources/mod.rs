@@ -1,5 +1,6 @@
-//! This process's open files and memory, and their limits.
+//! This process's open files, memory and CPU time, and their limits.
 
+pub mod cpu;
 mod memory;
 
 use std::{

@@ -28,7 +28,11 @@ type Servers = BTreeSet<ServerId>;
 
 pub(crate) fn faults(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = of_chunkservers(state, &observed.detector, observed.now);
-    found.extend(meta_paths::describe(&observed.meta_paths, observed.leader));
+    let mut paths = observed.meta_paths.clone();
+    for (server, _) in observed.servers.iter().filter(|(_, status)| status.speed.is_starved()) {
+        paths.callers.remove(&server.to_string());
+    }
+    found.extend(meta_paths::describe(&paths, observed.leader));
     found.extend(of_clients(state, &observed.detector));
     found
 }
@@ -186,8 +190,12 @@ fn unable_to_reach_meta(state: &ClusterState, detector: &Detector, now: Millis) 
     let is_silent = |server: ServerId| matches!(servers[server].liveness, Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
     let live = state.servers.keys().filter(|&&id| servers[id].liveness == Liveness::Alive);
     let heard = live.filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.hears);
-    let running: Servers =
-        heard.copied().filter(|&id| state.servers.contains(&id) && is_silent(id)).collect();
+    let running: Servers = heard
+        .copied()
+        .filter(|&id| {
+            state.servers.contains(&id) && is_silent(id) && !servers[id].speed.is_starved()
+        })
+        .collect();
     let describe = |server| {
         let message = format!(
             "{} exchanges data with other servers, but its heartbeats reach no meta node; check the firewalls and \

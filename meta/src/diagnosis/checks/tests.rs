@@ -219,6 +219,7 @@ fn observations(health: &rpc::ProcessHealth) -> Observations {
         peers: [(MetaId(2), Ok(health.clone()))].into(),
         state_hashes: HashComparisons::default(),
         meta_paths: MetaPathFaults::default(),
+        starved_nodes: Vec::new(),
         servers: Statuses::of_all(&World::new(1).state, &detector, 0),
         detector,
         refused_directories: Vec::new(),

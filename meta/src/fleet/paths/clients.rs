@@ -119,7 +119,7 @@ impl ClientReports {
         let (heard, responsive_from) = self.servers.entry(server).or_insert((now, now));
         let is_busy =
             beat.latencies.iter().any(|s| s.subject == server && s.micros > STALL_LATENCY_US);
-        if is_new_run || is_busy || beat.leaving || now > *heard + STALL {
+        if is_new_run || is_busy || beat.is_starved() || beat.leaving || now > *heard + STALL {
             *responsive_from = now + REPROBED_AFTER;
         }
         *heard = now;

@@ -48,14 +48,24 @@ impl MetaPaths {
     }
 
     pub(super) fn faults(&self, consensus: &Consensus) -> MetaPathFaults {
+        let is_starved_leader = consensus.peers.links.was_starved();
+        let starved_peers = consensus.peers.links.starved_peers();
+        let is_starved =
+            |node| starved_peers.contains_key(&node) || node == consensus.id && is_starved_leader;
         // A node that has just stopped or started counts as alive and undiallable until the reports have caught up.
         let links: BTreeMap<_, _> = lock(&self.links)
             .iter()
             .filter(|(_, (since, _))| since.elapsed() >= REPORT_LIFETIME)
             .map(|(&link, &(_, fault))| (link, fault))
+            .filter(|&((from, to), fault)| {
+                fault == MetaLinkFault::Refused || !is_starved(from) && !is_starved(to)
+            })
             .collect();
-        let callers =
-            lock(&self.callers).iter().map(|(name, &(_, via))| (name.clone(), via)).collect();
+        let callers = lock(&self.callers)
+            .iter()
+            .filter(|_| !is_starved_leader)
+            .map(|(name, &(_, via))| (name.clone(), via))
+            .collect();
         let nodes = links.keys().map(|&(_, to)| to).chain([consensus.id]);
         let addresses =
             nodes.filter_map(|node| Some((node, consensus.address_of(node)?))).collect();

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tidewater_proto::{
     ids::{MetaId, ServerId, VolumeId},
-    rpc::Severity,
+    rpc::{CpuShortage, Severity},
     tls,
 };
 use tokio::time::sleep;
@@ -114,6 +114,10 @@ impl Reviewer {
         let client_shortages =
             self.clients.shortages(now).iter().map(|(&id, &(report, _))| (id, report)).collect();
         let expiring = tls::current().ok().flatten().map(|own| own.expiring()).unwrap_or_default();
+        let links = &self.consensus.peers.links;
+        let shortages =
+            links.starved_peers().into_iter().chain([(self.consensus.id, links.own_shortage())]);
+        let starved = shortages.filter(|(_, shortage)| *shortage == CpuShortage::Lasting);
         Observations {
             now,
             wall_ms: self.consensus.wall_ms(),
@@ -122,6 +126,7 @@ impl Reviewer {
             peers: self.probed.results(),
             state_hashes: self.probed.hashes(),
             meta_paths: self.probed.paths.faults(&self.consensus),
+            starved_nodes: starved.map(|(node, _)| MetaId(node)).collect(),
             servers,
             detector,
             refused_directories,

@@ -69,21 +69,37 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
                 Ok(Ok(status)) if status.node == id => Ok(status),
                 Ok(Ok(other)) => Err(format!("a different meta node (m{}) responded", other.node)),
                 Ok(Err(error)) => Err(format!("no response: {error}")),
+                // A node that lacks CPU time is not down, and nor is one for which a starved leader has had no time.
+                Err(_) if is_delayed(consensus, id) => return (MetaId(id), None),
                 Err(_) => Err("no response: timed out".to_owned()),
             };
             (
                 MetaId(id),
-                answer.map_err(|why| format!("the meta node at {address} is unavailable: {why}")),
+                Some(
+                    answer
+                        .map_err(|why| format!("the meta node at {address} is unavailable: {why}")),
+                ),
             )
         });
     }
-    let replies = join_all(probes).await;
+    let outcomes = join_all(probes).await;
+    let delayed: Vec<_> =
+        outcomes.iter().filter(|(_, reply)| reply.is_none()).map(|(id, _)| *id).collect();
+    let replies: Vec<_> =
+        outcomes.into_iter().filter_map(|(id, reply)| Some((id, reply?))).collect();
     let poll = compare_hashes(&consensus.view(), &replies);
     lock(&probed.hashes).update(poll);
     let answers = replies
         .into_iter()
         .map(|(id, reply)| (id, reply.map(|status| status.health.unwrap_or_default())));
-    *lock(&probed.answers) = answers.collect();
+    let mut known = lock(&probed.answers);
+    known.retain(|id, _| delayed.contains(id));
+    known.extend(answers);
+}
+
+fn is_delayed(consensus: &Consensus, node: u64) -> bool {
+    let links = &consensus.peers.links;
+    links.starved_peers().contains_key(&node) || links.was_starved() && links.has_report_of(node)
 }
 
 /// Skips a node of another cluster, which may have taken over a member's address and id.

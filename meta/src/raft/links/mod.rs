@@ -2,16 +2,17 @@
 //! path to the leader. See `docs/internals/meta-reachability.md`.
 
 mod picture;
+mod shortages;
 mod verdict;
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use prost::Message as _;
-use tidewater_proto::rpc::{self, MetaLinkFault};
+use tidewater_proto::rpc::{self, CpuShortage, MetaLinkFault};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use self::verdict::LinkAssessment;
+use self::{shortages::Shortage, verdict::LinkAssessment};
 use crate::sync::lock;
 
 pub(crate) use self::picture::{Link, Picture};
@@ -42,6 +43,8 @@ struct LinkObservations {
     led: BTreeMap<u64, Instant>,
     /// When each node last answered an append of this node.
     followed: BTreeMap<u64, Instant>,
+    own_shortage: Shortage,
+    shortages: BTreeMap<u64, Shortage>,
 }
 
 impl LinkObservations {
@@ -67,6 +70,12 @@ impl Links {
     /// Records a probe of node `to` that has just ended.
     pub(crate) fn probed(&self, to: u64, began: Instant, outcome: Result<(), MetaLinkFault>) {
         let mut state = lock(&self.state);
+        // A node that lacks CPU time misses its own deadlines.
+        if outcome.is_err_and(|fault| fault != MetaLinkFault::Refused)
+            && state.own_shortage.latest != CpuShortage::None
+        {
+            return;
+        }
         let verdict = state.verdicts.entry(to).or_default();
         verdict.record(
             outcome,
@@ -88,7 +97,42 @@ impl Links {
 
     /// Records the report of a member.
     pub(crate) fn received(&self, report: rpc::MetaLinks) {
-        lock(&self.state).reports.insert(report.node, (Instant::now(), report));
+        let mut state = lock(&self.state);
+        let now = Instant::now();
+        state
+            .shortages
+            .entry(report.node)
+            .or_default()
+            .record(report.cpu_shortage(), now.into_std());
+        state.reports.insert(report.node, (now, report));
+    }
+
+    /// Records this node's latest measurement of its CPU time.
+    pub(crate) fn set_own_shortage(&self, shortage: CpuShortage) {
+        lock(&self.state).own_shortage.record(shortage, Instant::now().into_std());
+    }
+
+    pub(crate) fn own_shortage(&self) -> CpuShortage {
+        lock(&self.state).own_shortage.latest
+    }
+
+    /// Whether this node lacks CPU time, or did so recently enough to explain timeouts.
+    pub(crate) fn was_starved(&self) -> bool {
+        lock(&self.state).own_shortage.explains_timeouts(Instant::now().into_std())
+    }
+
+    /// The peers for which the same holds, each with its latest report.
+    pub(crate) fn starved_peers(&self) -> BTreeMap<u64, CpuShortage> {
+        let state = lock(&self.state);
+        let now = Instant::now().into_std();
+        let starved =
+            state.shortages.iter().filter(|(_, shortage)| shortage.explains_timeouts(now));
+        starved.map(|(&node, shortage)| (node, shortage.latest)).collect()
+    }
+
+    /// Whether `node` has recently sent a report, and so is running.
+    pub(crate) fn has_report_of(&self, node: u64) -> bool {
+        lock(&self.state).fresh_reports().any(|(sender, ..)| sender == node)
     }
 
     /// Records that `leader`, which may be this node, acts as the leader.
@@ -98,7 +142,8 @@ impl Links {
 
     /// Adds this node's verdicts to its reply to an append. That connection works even if the leader cannot be dialled.
     pub(super) fn sign(&self, reply: &mut MetadataMap) {
-        let report = rpc::MetaLinks { links: self.own(), ..Default::default() };
+        let cpu_shortage = self.own_shortage().into();
+        let report = rpc::MetaLinks { links: self.own(), cpu_shortage, ..Default::default() };
         reply.insert_bin(REPORT, MetadataValue::from_bytes(&report.encode_to_vec()));
     }
 
@@ -165,6 +210,7 @@ impl Links {
         state.reports.retain(|&node, _| is_member(node));
         state.led.retain(|&node, _| is_member(node));
         state.followed.retain(|&node, _| is_member(node));
+        state.shortages.retain(|&node, _| is_member(node));
     }
 }
 

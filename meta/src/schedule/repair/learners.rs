@@ -222,6 +222,10 @@ impl<'a> LearnerPlanner<'a> {
     ) -> Vec<Command> {
         let mut commands = Vec::new();
         for former in former {
+            // A primary that lacks CPU time drops sound members.
+            if self.world.servers[record.primary_member().server].speed.is_starved() {
+                self.spares.probation.pardon(former);
+            }
             let as_of = (run_of(self.world.state, former.server), record.epoch);
             let is_due =
                 self.spares.probation.may_rejoin(record.segment, former, as_of, self.world.now);

@@ -97,8 +97,16 @@ impl<'a> SparePool<'a> {
     pub(super) fn holds_out(&self, record: &SegmentRecord, former: &Member) -> bool {
         let is_unstable = |server: ServerId| self.world.servers[server].probation.is_unstable();
         is_unstable(former.server)
-            && self.world.live_members(record) >= record.floor.into()
+            && !self.is_blocked(record)
             && self.spares_of(record, When::Eventually).pick().is_some_and(|to| !is_unstable(to))
+    }
+
+    /// Whether the set accepts no writes until another replica has joined.
+    fn is_blocked(&self, record: &SegmentRecord) -> bool {
+        let primary = record.primary_member().server;
+        let works =
+            |m: &&Member| !self.world.is_down(m) && !self.world.picture.is_cut(primary, m.server);
+        record.members.iter().filter(works).count() < record.floor.into()
     }
 
     /// Whether a replica on a slow or draining server must be used for lack of alternatives. A slow replica
@@ -170,12 +178,15 @@ impl<'a> SparePool<'a> {
         let needs = Needs::of(self.world.state);
         let mut free: Vec<Candidate> = Vec::new();
         let accepts_slow = self.accepts_slow_spare(record);
+        let is_blocked = self.is_blocked(record);
+        // A new learner restarts the transfer to another, so any earlier failure counts while that transfer can finish.
+        let can_finish =
+            |learner: &Member| !(is_blocked && self.world.servers[learner.server].disks.is_low);
+        let is_filled = record.joining().any(can_finish);
         for &candidate in self.spares.iter().filter(|spare| accepts_slow || !spare.slow) {
             let holds = record.copies().any(|member| member.server == candidate.server);
             let learners = self.learners_on(candidate);
-            // While another learner is being filled, any earlier failure counts, because a new learner restarts that transfer.
-            let is_filled = record.joining().next().is_some();
-            let due = self.probation.spare_due(record.segment, candidate.server);
+            let due = self.probation.spare_due(record.segment, candidate.server, is_blocked);
             let avoided = due.is_some_and(|due| is_filled || self.world.now < due);
             let is_reachable = self.world.picture.works(primary, candidate.server)
                 && !(when == When::Now && self.world.servers[candidate.server].reach.is_unprobed);
