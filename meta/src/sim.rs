@@ -37,6 +37,12 @@ use crate::{
 
 pub use self::migration::MigrationStatus;
 
+pub mod clocks {
+    //! The leader's decisions about wall clocks.
+
+    pub use crate::health::clocks::{Reading, SteadyClock, reference};
+}
+
 /// Planner timeouts in milliseconds, as in [`MetaConfig`](crate::MetaConfig).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waits {

@@ -193,6 +193,13 @@ findings! {
         source: Check(checks::credentials::renewal_failed),
         remedy: "Remove the cause that the message names, such as a read-only TLS directory. The process keeps trying.",
     }
+    /// A host's clock is more than five minutes from that of most hosts, or shows an impossible date.
+    ClockWrong = "CLOCK_WRONG" {
+        severity: Warning,
+        subject: Host,
+        source: Check(checks::clocks::wrong),
+        remedy: "Correct the clock, and run NTP on every host. Nothing needs to be restarted.",
+    }
     /// The cluster will be full within 14 days.
     ClusterFilling = "CLUSTER_FILLING" {
         severity: Warning,

@@ -1,7 +1,10 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The input of the health checks, besides the replicated state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
 
 use tidewater_proto::{
     ids::{MetaId, ServerId, SessionId},
@@ -32,6 +35,7 @@ pub(crate) struct Observations {
     pub(crate) peers: BTreeMap<MetaId, ProbeResult>,
     pub(crate) state_hashes: HashComparisons,
     pub(crate) meta_paths: MetaPathFaults,
+    pub(crate) clocks: ClockEvidence,
     /// The meta nodes with a lasting shortage of CPU time, which may be too slow to answer a probe.
     pub(crate) starved_nodes: Vec<MetaId>,
     pub(crate) servers: Statuses,
@@ -47,6 +51,16 @@ pub(crate) struct Observations {
     pub(crate) expiring_certificates: Vec<rpc::ExpiringCertificate>,
     /// The client processes that are short of a resource, each under its oldest session.
     pub(crate) client_shortages: Vec<(SessionId, rpc::ProcessResources)>,
+}
+
+/// What the leader knows about clocks, besides the servers' own reports.
+#[derive(Default)]
+pub(crate) struct ClockEvidence {
+    /// The host and the Unix time of each gateway and client.
+    pub(crate) clients: Vec<(String, u64)>,
+    /// The addresses from which the leader's valid certificate has just been refused as out of date.
+    pub(crate) disputes: Vec<IpAddr>,
+    pub(crate) meta_addresses: BTreeMap<MetaId, SocketAddr>,
 }
 
 /// The broken paths that lead to meta nodes.

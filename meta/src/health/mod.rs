@@ -1,6 +1,7 @@
 //! The cluster's health as seen by the leader: lost replicas, forecast load and space, and the reports of processes and
 //! lock holders. `diagnosis` turns these into findings.
 
+pub(crate) mod clocks;
 pub(crate) mod headroom;
 pub(crate) mod holders;
 pub(crate) mod lineage;

@@ -6,6 +6,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod clients;
+pub(crate) mod clocks;
 pub(crate) mod cpu;
 pub(crate) mod credentials;
 pub(crate) mod erasure;

@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     diagnosis::{
-        Finding, Findings, Observations, Problem, Source, observations::MetaPathFaults,
+        Finding, Findings, Observations, Problem, Source,
+        observations::{ClockEvidence, MetaPathFaults},
         warnings::Raised,
     },
     fleet::{Detector, Heartbeat, Statuses},
@@ -219,6 +220,7 @@ fn observations(health: &rpc::ProcessHealth) -> Observations {
         peers: [(MetaId(2), Ok(health.clone()))].into(),
         state_hashes: HashComparisons::default(),
         meta_paths: MetaPathFaults::default(),
+        clocks: ClockEvidence::default(),
         starved_nodes: Vec::new(),
         servers: Statuses::of_all(&World::new(1).state, &detector, 0),
         detector,

@@ -19,6 +19,7 @@ use crate::{
     diagnosis::{
         Finding, Findings, Observations, Source, Warnings,
         checks::{self, segments::SegmentCheck},
+        observations::ClockEvidence,
         warnings::Raised,
     },
     fleet::{Liveness, Statuses},
@@ -108,6 +109,7 @@ impl Reviewer {
         let now = self.consensus.now();
         let detector = self.fleet.overview().detector.clone();
         let servers = Statuses::of_all(&self.consensus.view().state, &detector, now);
+        let clocks = self.clock_evidence();
         let refused_directories = self.fleet.registrations().refusals(now);
         let client_credentials = self.clients.processes().reporters(now);
         let reporting_hosts = self.clients.processes().hosts().map(str::to_owned).collect();
@@ -129,12 +131,23 @@ impl Reviewer {
             starved_nodes: starved.map(|(node, _)| MetaId(node)).collect(),
             servers,
             detector,
+            clocks,
             refused_directories,
             client_credentials,
             reporting_hosts,
             expiring_certificates: expiring.into_iter().map(Into::into).collect(),
             client_shortages,
         }
+    }
+
+    fn clock_evidence(&self) -> ClockEvidence {
+        let clients = self.clients.processes().clocks(self.consensus.now());
+        let disputes = tls::current().ok().flatten().map(|own| own.date_disputes());
+        let members = self.consensus.members();
+        let nodes = members.membership().nodes();
+        let meta_addresses =
+            nodes.filter_map(|(&id, node)| Some((MetaId(id), node.addr.parse().ok()?))).collect();
+        ClockEvidence { clients, disputes: disputes.unwrap_or_default(), meta_addresses }
     }
 
     /// The findings that need no scan of the servers and segments.
