@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::snapshot::{Snapshotter, create};
 use crate::{
     consensus::{Consensus, Failure, Reply},
+    health::clocks::SteadyClock,
     reports::Fleet,
     schedule::{Overview, migration::request::usable_bytes},
     state::{
@@ -69,7 +70,7 @@ fn lacks_space(state: &ClusterState, overview: &Overview, volume: VolumeId) -> b
 /// The commands that delete the handover snapshots that are due. Each command's actor field holds the reason for the audit event.
 fn deletions(
     state: &ClusterState,
-    now_ms: u64,
+    clock: &SteadyClock,
     lacks_space: impl Fn(VolumeId) -> bool,
 ) -> Vec<Command> {
     let tables = &state.snapshots;
@@ -82,7 +83,8 @@ fn deletions(
     for (id, snapshots) in volumes {
         let is_tight = lacks_space(id);
         for (newer, (key, row)) in snapshots.into_iter().rev().enumerate() {
-            let has_expired = newer >= KEPT_MAX || now_ms.saturating_sub(row.created_ms) >= KEEP_MS;
+            let has_expired = newer >= KEPT_MAX
+                || clock.has_passed(row.created_ms.saturating_add(KEEP_MS), KEEP_MS);
             let is_used = || {
                 tables.cuts.contains(&key.id)
                     || state.jobs.rows.contains(&id)
@@ -102,14 +104,16 @@ fn deletions(
 
 /// Runs on every meta node until it stops.
 pub(crate) async fn run(consensus: &Consensus, fleet: &Fleet) {
+    let mut clock = SteadyClock::new(consensus.now(), consensus.wall_ms());
     loop {
         sleep(TICK).await;
+        clock.observe(consensus.now(), consensus.wall_ms());
         if consensus.led_term().is_none() {
             continue;
         }
         let due = {
             let state = &consensus.view().state;
-            deletions(state, consensus.wall_ms(), |id| lacks_space(state, &fleet.overview(), id))
+            deletions(state, &clock, |id| lacks_space(state, &fleet.overview(), id))
         };
         for command in due {
             consensus.attempt(command, "cannot delete the snapshot of a handover").await;
@@ -140,16 +144,24 @@ mod tests {
             };
             world.run(Command::Snapshot(Op::Finish { id })).unwrap();
         }
-        let due = |now_ms, is_tight| {
+        let due_after = |elapsed, wall_ms, is_tight| {
+            let mut clock = SteadyClock::new(0, 0);
+            clock.observe(elapsed, wall_ms);
             let describe = |command| match command {
                 Command::Snapshot(Op::Delete { name, actor, .. }) => format!("{name} {actor}"),
                 other => panic!("{other:?}"),
             };
-            deletions(&world.state, now_ms, |_| is_tight)
+            deletions(&world.state, &clock, |_| is_tight)
                 .into_iter()
                 .map(describe)
                 .collect::<Vec<_>>()
         };
+        let due = |elapsed, is_tight| due_after(elapsed, elapsed, is_tight);
+        assert_eq!(
+            due_after(1, 200 * KEEP_MS, false),
+            ["before-handover-2 expiry"],
+            "a clock step"
+        );
         assert_eq!(due(KEEP_MS, false), ["before-handover-2 expiry"]);
         assert_eq!(due(2 * KEEP_MS, false).len(), 5);
         assert_eq!((due(0, true).len(), &*due(0, true)[0]), (5, "before-handover-6 low-space"));

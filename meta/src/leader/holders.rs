@@ -8,18 +8,28 @@ use tidewater_proto::rpc::MountProblem;
 use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings},
-    health::holders::HolderReview,
+    health::{
+        clocks::{SteadyClock, TOLERANCE_MS},
+        holders::HolderReview,
+    },
     reports::Clients,
-    state::{command::Command, handover::Op},
+    state::{
+        command::Command,
+        handover::{LIFETIME_MS_MAX, Op, Stage},
+        rows::VolumeRow,
+    },
 };
 
 const TICK: Duration = Duration::from_secs(1);
 
 /// Runs on every meta node until it stops.
 pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &Warnings) {
+    let mut clock = SteadyClock::new(consensus.now(), consensus.wall_ms());
     loop {
         tokio::time::sleep(TICK).await;
-        let HolderReview { commands, dead } = review(consensus, clients).await.unwrap_or_default();
+        clock.observe(consensus.now(), consensus.wall_ms());
+        let HolderReview { commands, dead } =
+            review(consensus, clients, &clock).await.unwrap_or_default();
         warnings.set(Finding::HolderDead, dead);
         warnings.set(Finding::WritesLost, lost_writes(consensus, clients));
         warnings.set(Finding::MountLost, failed_mounts(consensus, clients, MountProblem::Lost));
@@ -59,19 +69,29 @@ fn failed_mounts(
 
 /// Returns `None` unless a quorum confirms this leader. Without a quorum the leader refuses heartbeats, so every
 /// holder would appear dead.
-async fn review(consensus: &Consensus, clients: &Clients) -> Option<HolderReview> {
+async fn review(
+    consensus: &Consensus,
+    clients: &Clients,
+    clock: &SteadyClock,
+) -> Option<HolderReview> {
     consensus.led_term()?;
     let term = consensus.authoritative().await.ok()?;
     let view = consensus.view();
     let locked_out = clients.processes().locked_out_hosts().map(str::to_owned).collect();
     clients.holders().set_locked_out(locked_out);
     let mut verdict = clients.holders().review(&view.state, term, consensus.now());
-    let now_ms = consensus.wall_ms();
-    let expired = view
-        .state
-        .volumes
-        .iter()
-        .filter(|(_, row)| row.handover.as_ref().is_some_and(|h| h.has_expired(now_ms)));
-    verdict.commands.extend(expired.map(|(&volume, _)| Command::Handover(Op::Expire { volume })));
+    let ended = view.state.volumes.values().filter_map(|row| end_of_announcement(row, clock));
+    verdict.commands.extend(ended.map(Command::Handover));
     Some(verdict)
+}
+
+/// Ends an unused announcement that has expired, or that a clock that was ahead has dated far into the future.
+fn end_of_announcement(volume: &VolumeRow, clock: &SteadyClock) -> Option<Op> {
+    let handover =
+        volume.handover.as_ref().filter(|handover| handover.stage == Stage::Announced)?;
+    if clock.has_passed(handover.expires_ms, TOLERANCE_MS) {
+        return Some(Op::Expire { volume: volume.id });
+    }
+    let is_misdated = clock.is_misdated(handover.expires_ms, LIFETIME_MS_MAX, TOLERANCE_MS);
+    is_misdated.then(|| Op::Withdraw { volume: volume.name.clone(), host: handover.host.clone() })
 }

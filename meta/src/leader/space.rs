@@ -35,6 +35,7 @@ pub(crate) async fn run(
     let mut current: Option<(Tracker, u64)> = None;
     let mut recovery = Box::pin(reload::await_recovery(consensus, telemetry, None));
     let mut has_recovered = false;
+    let mut previous_ms = consensus.wall_ms();
     loop {
         let frame = tokio::select! {
             frame = frames.recv() => frame,
@@ -44,6 +45,9 @@ pub(crate) async fn run(
             }
         };
         let Ok(frame) = frame else { continue };
+        if frame.follows_step(std::mem::replace(&mut previous_ms, frame.time_ms)) {
+            current = None;
+        }
         if frame.servers.is_empty() {
             continue;
         }

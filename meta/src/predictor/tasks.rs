@@ -379,6 +379,7 @@ async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
     let interval = || loops.consensus.view().state.predict_settings().interval_ms;
     let step_ms = interval();
     let mut frames = loops.telemetry.subscribe();
+    let mut previous_ms = loops.consensus.wall_ms();
     let loaded = rebuild(loops, step_ms, false).await?;
     let mut sampler = Sampler::new(step_ms, loaded.end_ms);
     let awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
@@ -406,6 +407,9 @@ async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
             Ok(()) = changed.changed() => continue,
             () = loops.consensus.closing.cancelled() => break,
         };
+        if frame.follows_step(std::mem::replace(&mut previous_ms, frame.time_ms)) {
+            break;
+        }
         if let Some(sample) = sampler.push(&frame) {
             let is_stale = frames.len() as u64 * frame.interval_ms > step_ms;
             let shared = Arc::clone(loops);

@@ -334,7 +334,8 @@ pub(super) fn rows_where(
 async fn list_certificates(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::CertificateList> {
     consensus.linearized().await?;
     IssuerChain::of(&consensus.view().state)?;
-    describe_all(consensus, &rows_where(consensus, |_, _| true))
+    let now = now_seconds(consensus);
+    describe_all(consensus, &rows_where(consensus, |_, row| row.is_listed(now)))
 }
 
 /// The lines that a request revokes. One that is not on record gets a row with only its serial number.

@@ -19,6 +19,9 @@ tables! {
     next_list: Single => ListOrder = 118,
 }
 
+/// How long an expired certificate stays listed.
+const LISTED_SECONDS: i64 = 30 * 24 * 60 * 60;
+
 /// The contents of the latest certificate of a line of renewals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LineRow {
@@ -34,6 +37,11 @@ pub(crate) struct LineRow {
 }
 
 impl LineRow {
+    /// A server's row stays listed, because its host's other certificates are revoked through it.
+    pub(crate) fn is_listed(&self, now_seconds: i64) -> bool {
+        self.until_seconds >= now_seconds - LISTED_SECONDS || !self.users.is_empty()
+    }
+
     pub(crate) fn role(&self) -> Option<Role> {
         let uris = self.uris.iter().map(String::as_str);
         Identity::from_uris(&self.name, uris).ok().map(|identity| identity.role)

@@ -85,6 +85,9 @@ pub(crate) enum Op {
     },
 }
 
+/// The longest that an announcement may stay open.
+pub(crate) const LIFETIME_MS_MAX: u64 = 24 * 3_600_000;
+
 impl Handover {
     pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
         self.stage == Stage::Announced && now_ms >= self.expires_ms

@@ -8,6 +8,7 @@ use crate::health::readers::Readers;
 
 /// The throttled ratio from which a volume's limit, and not its servers, explains its throughput.
 const THROTTLED_MIN: f64 = 0.1;
+const STEP_MS_MIN: u64 = 3_600_000;
 
 /// One interval of telemetry. A volume, segment or program that is absent was idle. A server that is absent has
 /// not reported recently, so a frame without servers is a gap.
@@ -29,6 +30,12 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
+    /// Whether the wall clock has stepped, or this node has stalled, for over an hour since the frame at `previous_ms`.
+    /// Forecasts must then be rebuilt from the history, which recovers them once a wrong clock is corrected.
+    pub(crate) fn follows_step(&self, previous_ms: u64) -> bool {
+        self.time_ms.abs_diff(previous_ms) > self.interval_ms + STEP_MS_MIN
+    }
+
     /// The share of the volume's reads that its reader's nearest servers answered, if it has reads and a single reader.
     pub(crate) fn local_reads(&self, readers: &Readers, volume: VolumeId) -> Option<f64> {
         let at = &readers.get(volume)?.location;

@@ -3,12 +3,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_proto::{ids::VolumeId, protection::Zone, rpc::KeepRules};
+use tidewater_proto::{
+    ids::VolumeId,
+    protection::{KEPT_MAX, Zone},
+    rpc::KeepRules,
+};
 
+use super::TOLERANCE_MS;
 use crate::state::{
     ClusterState,
     snapshot::{SnapshotKey, SnapshotRow},
 };
+
+/// A longer gap between snapshots may be a step of the clock.
+const GAP_MS_MIN: u64 = 3_600_000;
+/// How long a policy allows for the correction of such a step.
+const GAP_REMEMBERED_MS: u64 = 24 * GAP_MS_MIN;
+/// A step and its correction each cause a snapshot.
+const SPARE: u32 = 2;
 
 /// An expired cut, which can be deleted once none of its snapshots is being read.
 pub(crate) struct Expired {
@@ -74,6 +86,33 @@ impl<'a> Cuts<'a> {
         })
     }
 
+    /// Whether a wrong clock may have caused some of the volume's `snapshots`, which must then not displace the oldest
+    /// ones (INV-CLOCK). A volume that is near its limit of snapshots has no room for such doubts.
+    fn has_suspect_dates(
+        &self,
+        volume: VolumeId,
+        snapshots: &[(SnapshotKey, &SnapshotRow)],
+    ) -> bool {
+        let pairs =
+            || snapshots.windows(2).map(|pair| (pair[0].1.created_ms, pair[1].1.created_ms));
+        let went_back = pairs().any(|(first, second)| first.saturating_sub(second) > TOLERANCE_MS);
+        let has_gap = if let Some(record) = self.state.policy_record(self.policy, volume) {
+            record.gap.as_ref().is_some_and(|gap| {
+                gap.end.saturating_sub(gap.start) >= GAP_MS_MIN
+                    && record.taken_ms.abs_diff(gap.end) < GAP_REMEMBERED_MS
+            })
+        } else {
+            // A volume's own schedule records no gaps, but keeps consecutive snapshots.
+            let schedule = self.state.snapshots.schedules.get(&volume).filter(|_| self.policy == 0);
+            schedule.is_some_and(|own| {
+                pairs().any(|(first, second)| {
+                    second.saturating_sub(first).saturating_sub(own.every_ms) >= GAP_MS_MIN
+                })
+            })
+        };
+        (went_back || has_gap) && self.state.snapshots.of(volume).count() as u64 <= KEPT_MAX
+    }
+
     /// The cuts that none of their volumes keeps. A volume outside `covered` keeps all its cuts.
     pub(crate) fn expired(
         self,
@@ -85,6 +124,8 @@ impl<'a> Cuts<'a> {
         let mut kept = BTreeSet::new();
         for &volume in covered {
             let all: Vec<_> = self.state.scheduled_snapshots(self.policy, volume).collect();
+            let rules =
+                if self.has_suspect_dates(volume, &all) { with_spares(rules) } else { rules };
             kept.extend(kept_ids(&all, rules, zone));
             // Also apply the rules to the intact cuts alone. A damaged cut may still be useful, but must not displace
             // an intact cut.
@@ -104,6 +145,17 @@ impl<'a> Cuts<'a> {
                 cut.keys().all(|key| covered.contains(&key.volume) && !needed.contains(&key))
             })
             .collect()
+    }
+}
+
+fn with_spares(rules: KeepRules) -> KeepRules {
+    let more = |count: u32| if count == 0 { 0 } else { count.saturating_add(SPARE) };
+    KeepRules {
+        last: more(rules.last),
+        hourly: more(rules.hourly),
+        daily: more(rules.daily),
+        weekly: more(rules.weekly),
+        monthly: more(rules.monthly),
     }
 }
 

@@ -131,6 +131,30 @@ fn each_policy_and_schedule_expires_only_its_own_snapshots() {
 }
 
 #[test]
+fn clock_that_steps_and_returns_expires_no_snapshot_early() {
+    for days in [200, -3_000] {
+        let mut site = Site::new(&["db"]);
+        let keep = KeepRules { last: 2, daily: 3, ..KeepRules::default() };
+        site.set("p", PolicySettings { keep: Some(keep), ..hourly("db", 1) });
+        let schedule = Some(Schedule { every_ms: HOUR, keep: 2 });
+        site.run(Command::Snapshot(snapshot::Op::SetSchedule { volume: "db".into(), schedule }))
+            .unwrap();
+        site.run_for(4 * 24 + 12);
+        let before = site.cuts("db", "");
+        let right_ms = site.now_ms;
+        for now_ms in [right_ms.saturating_add_signed(days * DAY.cast_signed()), right_ms + MINUTE]
+        {
+            site.now_ms = now_ms;
+            site.round();
+            let kept = site.cuts("db", "");
+            assert!(before.iter().all(|cut| kept.contains(cut)), "{days}: {before:?} {kept:?}");
+        }
+        site.run_for(7 * 24);
+        assert_eq!(site.cuts("db", "").len(), before.len(), "{days}: the spares must expire");
+    }
+}
+
+#[test]
 fn recreated_policy_leaves_the_snapshots_of_its_namesake() {
     let mut site = Site::new(&["db"]);
     site.set("p", hourly("db", 3));

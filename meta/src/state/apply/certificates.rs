@@ -1,6 +1,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Applies changes to the records of the cluster's issuer.
 
+use tidewater_proto::feature_level::RELEASE_0_5;
+
 use super::{Step, events::Note};
 use crate::state::{
     certificates::{LineRow, Op},
@@ -10,8 +12,9 @@ use crate::state::{
 };
 
 const LINES_MAX: usize = 20_000;
-/// How long an expired certificate stays listed.
-const LISTED_SECONDS: i64 = 30 * 24 * 60 * 60;
+/// A smaller table keeps its unlisted rows. If the clock is ahead, they belong to valid certificates, which could no
+/// longer be revoked by name.
+const PRUNED_FROM_LINES: usize = 2_000;
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     match op {
@@ -31,21 +34,23 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 fn record(step: &mut Step<'_>, line: String, mut row: LineRow) -> Result<(), Rejected> {
     let role =
         row.role().ok_or_else(|| Rejected::invalid("a certificate needs a name and one role"))?;
-    let forgotten_before = (step.now_ms / 1_000).cast_signed() - LISTED_SECONDS;
+    let now_seconds = (step.now_ms / 1_000).cast_signed();
+    let always_prunes = step.state.feature_level() < RELEASE_0_5;
     let lines = &mut step.state.security.certificates.lines;
     if let Some(known) = lines.get_mut(&line) {
         row.users.append(&mut known.users);
         *known = row;
         return Ok(());
     }
-    // A server's row stays, because its host's other certificates are revoked through it.
-    let is_kept = |row: &LineRow| row.until_seconds >= forgotten_before || !row.users.is_empty();
+    let is_kept = |row: &LineRow| row.is_listed(now_seconds);
     if lines.values().filter(|row| is_kept(row)).count() >= LINES_MAX {
         return Err(Rejected::conflict(
             "limit reached: 20,000 current or recently expired certificates",
         ));
     }
-    lines.retain(is_kept);
+    if always_prunes || lines.len() >= PRUNED_FROM_LINES {
+        lines.retain(is_kept);
+    }
     let subject = format!("{}:{}", role.name(), row.name);
     let note = Note::by("issuer", subject, format!("certificate {}", hex::encode(&row.serial)));
     lines.insert(line, row);

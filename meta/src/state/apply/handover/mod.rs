@@ -16,7 +16,7 @@ use crate::state::{
     rows::{AttachState, EventKind},
 };
 
-const LIFETIME_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
+const LIFETIME_MS: RangeInclusive<u64> = 1_000..=crate::state::handover::LIFETIME_MS_MAX;
 const HOST_BYTES: RangeInclusive<usize> = 1..=255;
 /// Keeps the tenures that are derived from session ids apart from those that are tokens.
 const HANDED_OVER: u64 = 1 << 63;
