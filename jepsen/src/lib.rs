@@ -10,6 +10,7 @@
 //! | [`net`] | network namespaces and proxies that inject network faults |
 //! | [`run`](mod@run), [`report`] | a single run and its reports |
 //! | [`matrix`](mod@matrix) | the standard set of runs |
+//! | [`slow_meta`] | a cluster whose meta nodes have slow syncs |
 //! | [`two_hosts`] | a cluster of two storage hosts and a witness |
 //! | `content`, `recorder` | register encoding, history recording |
 //! | `clients`, `command` | client processes, external commands |
@@ -40,5 +41,6 @@ mod redundancy;
 mod replicas;
 pub mod report;
 pub mod run;
+pub mod slow_meta;
 pub mod two_hosts;
 pub mod workload;

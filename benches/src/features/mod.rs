@@ -6,6 +6,7 @@ mod balance;
 mod console;
 mod cores;
 mod cost;
+mod election;
 mod encryption;
 mod erasure;
 mod failover;
@@ -52,6 +53,8 @@ pub(crate) enum Feature {
     Cores(cores::Args),
     /// Instructions, system calls, allocations and copies per request, counted by Valgrind
     Cost(cost::Args),
+    /// Meta elections: the time to replace a dead leader, with quick and with slow syncs
+    Election(election::Args),
     /// Encrypted volumes: their rates against those of a plain volume
     Encryption(encryption::Args),
     /// Erasure coding: space, encoding and rebuild rates, memory and read latency
@@ -115,6 +118,7 @@ impl Feature {
             Self::Console(args) => console::run(args),
             Self::Cores(args) => cores::run(args),
             Self::Cost(args) => cost::run(args),
+            Self::Election(args) => election::run(args),
             Self::Encryption(args) => encryption::run(args),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),

@@ -478,6 +478,55 @@ mod tests {
         node.stop().await;
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn raft_and_status_calls_continue_during_a_pass_over_the_state() {
+        use tidewater_proto::{meta_client, rpc::meta_client::MetaClient};
+
+        use crate::{
+            raft::Metrics,
+            state::command::{Command, Proposal},
+        };
+
+        let dir = tempfile::tempdir().expect("tempdir");
+        let config = MetaConfig::new(1, ([127, 0, 0, 1], 0).into(), dir.path().to_owned());
+        let node = MetaNode::start(config).await.expect("starts");
+        let consensus = Arc::clone(&node.node.consensus);
+        let raft = consensus.raft.clone();
+        let alone = std::collections::BTreeMap::from([(1, openraft::BasicNode::new("x"))]);
+        raft.initialize(alone).await.expect("a group of one");
+        // The disk monitor moves blocking work off Raft's threads only after its first tick.
+        consensus.disk.tick();
+        while consensus.linearized().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let (end, ended) = std::sync::mpsc::channel::<()>();
+        node.threads.executors.work.spawn(async move {
+            let view = consensus.view();
+            began.send(view.revision().0).expect("awaited");
+            ended.recv().ok();
+        });
+        let before = has_begun.await.expect("locks the state");
+        // `apply` of the first entry waits for the pass, while Raft commits the second.
+        for index in [before + 1, before + 2] {
+            let command = Command::init("c".to_owned(), 1 << 20);
+            let proposal = Proposal { now_ms: 1, command };
+            raft.client_write_ff(proposal, None).await.expect("proposed");
+            let is_committed = |metrics: &Metrics| {
+                metrics.local_committed.is_some_and(|entry| entry.index >= index)
+            };
+            raft.wait(Some(DEADLINE)).metrics(is_committed, "a commit").await.expect("commits");
+        }
+        let endpoint = meta_client::endpoint(&node.address().to_string()).expect("an address");
+        let endpoint = endpoint.keep_alive_timeout(DEADLINE).connect_timeout(DEADLINE);
+        let mut client = MetaClient::new(endpoint.connect_lazy());
+        let status = tokio::time::timeout(DEADLINE, client.status(rpc::StatusRequest {})).await;
+        assert_eq!(status.expect("in time").expect("answers").into_inner().applied, before);
+        drop((end, client));
+        node.stop().await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_fails_when_its_raft_core_ends_and_not_before() {
         let dir = tempfile::tempdir().expect("tempdir");

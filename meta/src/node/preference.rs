@@ -113,7 +113,7 @@ async fn round_trip(consensus: &Consensus, node: u64) -> Option<Millis> {
     Some(began.elapsed().as_millis() as Millis)
 }
 
-/// The limits within which a leader keeps its followers (docs/reference/configuration.md).
+/// The limits within which a leader keeps its followers, and wins an election without delay.
 fn is_fast(config: &MetaConfig, round_trip: Millis, sync: Millis) -> bool {
     round_trip < config.heartbeat_ms
         && round_trip.saturating_add(sync.saturating_mul(2)) < config.election_min_ms

@@ -555,6 +555,16 @@ async fn a_dropped_node_stops_and_closes_its_directory() {
     cluster.assert_equal_states().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_that_quotes_a_long_name_arrives_as_a_refusal() {
+    let cluster = Cluster::start(1).await;
+    let get = |mut meta: Client| async move {
+        meta.get_volume(rpc::GetVolumeRequest { name: "x".repeat(100_000) }).await
+    };
+    let refused = cluster.anybody().call(CALL, get).await.expect_err("there is no such volume");
+    assert_eq!(refused.code, MetaCode::NotFound, "{refused}");
+}
+
 #[test]
 fn a_runtime_that_ends_leaves_no_database_open() {
     for round in 0..5 {
