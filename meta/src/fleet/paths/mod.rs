@@ -484,6 +484,7 @@ impl Paths {
                 let (worst, others) = accused.entry(server).or_insert((fault, Vec::new()));
                 worst.since = worst.since.min(fault.since);
                 worst.is_lasting |= fault.is_lasting;
+                worst.is_lossy |= fault.is_lossy;
                 others.push(other);
             }
         }
@@ -499,8 +500,13 @@ impl Paths {
         for &(from, to) in self.probes.keys() {
             let works = self.is_measured_since(from, to, 0) && !self.has_fault(from, to);
             if works && !share_host(state, from, to) {
-                accused.remove(&from);
-                accused.remove(&to);
+                // Every path of a lossy server passes a probe now and then, so only a clean run clears such a server.
+                let is_clean = !self.has_failed_lately(from, to);
+                for end in [from, to] {
+                    if accused.get(&end).is_some_and(|(worst, _)| is_clean || !worst.is_lossy) {
+                        accused.remove(&end);
+                    }
+                }
             }
         }
         // If no two hosts work together, no single one is to blame.

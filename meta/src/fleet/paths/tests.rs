@@ -9,7 +9,7 @@ use crate::{
     testing::World,
 };
 
-/// Three servers, which report the results of their probes in the next heartbeat.
+/// Servers that report the results of their probes in the next heartbeat.
 struct Servers {
     world: World,
     paths: Paths,
@@ -21,18 +21,27 @@ const FAULTY: ServerId = ServerId(1);
 
 impl Servers {
     fn new() -> Self {
-        let mut servers = Self {
-            world: World::new(3),
-            paths: Paths::default(),
-            now: 0,
-            ordered: BTreeMap::new(),
-        };
+        Self::in_world(World::new(3))
+    }
+
+    fn in_world(world: World) -> Self {
+        let mut servers = Self { world, paths: Paths::default(), now: 0, ordered: BTreeMap::new() };
         servers.run(10, &rpc::PathReport::default(), || false);
         servers
     }
 
     /// Runs `rounds` of heartbeats, in which [`FAULTY`] sends `own`, and `fails` decides each probe of it.
     fn run(&mut self, rounds: usize, own: &rpc::PathReport, mut fails: impl FnMut() -> bool) {
+        self.run_by_prober(rounds, own, |_| fails());
+    }
+
+    /// Like [`Self::run`], but `fails` receives the probing server.
+    fn run_by_prober(
+        &mut self,
+        rounds: usize,
+        own: &rpc::PathReport,
+        mut fails: impl FnMut(ServerId) -> bool,
+    ) {
         let live: BTreeSet<_> = self.world.state.servers.keys().copied().collect();
         for _ in 0..rounds {
             self.now += 200;
@@ -40,7 +49,7 @@ impl Servers {
                 let mut report =
                     if server == FAULTY { own.clone() } else { rpc::PathReport::default() };
                 for target in self.ordered.remove(&server).unwrap_or_default() {
-                    let is_failed = target == FAULTY && fails();
+                    let is_failed = target == FAULTY && fails(server);
                     let fault = if is_failed { PathFault::NoReply } else { PathFault::None };
                     report.results.push(rpc::ProbeResult {
                         server: target.0,
@@ -124,6 +133,21 @@ fn a_lossy_server_stays_blamed_when_it_returns_from_a_short_silence() {
     assert!(servers.paths.picture().is_isolated(FAULTY));
     servers.run(75, &rpc::PathReport::default(), || false);
     assert!(servers.paths.picture().is_clear());
+}
+
+#[test]
+fn a_lossy_server_stays_isolated_until_one_of_its_paths_has_a_clean_run() {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut servers = Servers::in_world(World::new(4));
+    let mut is_isolated_after = |rounds, is_last_broken| {
+        let fails =
+            |prober| if prober == ServerId(4) { is_last_broken } else { random.random_bool(0.4) };
+        servers.run_by_prober(rounds, &rpc::PathReport::default(), fails);
+        servers.paths.picture().is_isolated(FAULTY)
+    };
+    assert!(is_isolated_after(200, true));
+    assert!(is_isolated_after(10, false));
+    assert!(!is_isolated_after(30, false));
 }
 
 /// The rounds of heartbeats until a waiting primary may have its member removed.
