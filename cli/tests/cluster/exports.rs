@@ -10,6 +10,7 @@ use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
+use tidewater_client::{BlockDeviceExt as _, Kind, Open};
 use tidewater_proto::rpc::{Durability, GetVolumeRequest};
 
 use crate::{
@@ -209,4 +210,35 @@ fn a_restarted_gateway_serves_the_active_segments_while_another_is_down() {
         };
         cluster.await_condition("every segment's token", IO_LIMIT, is_ready).unwrap();
     }
+}
+
+#[test]
+fn a_take_over_beside_an_inactive_segment_fences_the_running_holder_segment_by_segment() {
+    let spec = ClusterSpec { chunkservers: 2, ..three_servers(SIZE) };
+    let mut cluster = Cluster::start(spec).expect("starts");
+    let volume = cluster.create_volume("v", 8 * SIZE, 1, Durability::Sync).expect("created");
+    let open = |cluster: &Cluster, options: Open| {
+        let options = options.io_timeout(IO_LIMIT);
+        cluster.block_on(cluster.control().volume("v").open(options)).expect("attached")
+    };
+    let old = open(&cluster, Open::exclusive());
+    for index in 0..8 {
+        cluster.block_on(old.write_at(index * SIZE, vec![1; 4096])).expect("written");
+    }
+    let primaries = cluster.led(volume.id).expect("listed");
+    let mut offsets = primaries.iter().map(|(&server, led)| (server, u64::from(led[0]) * SIZE));
+    let (server, inactive) = offsets.next().expect("one primary");
+    let (_, active) = offsets.next().expect("another primary");
+
+    cluster.kill(server).expect("killed");
+    let new = open(&cluster, Open::exclusive().take_over());
+    let reader = open(&cluster, Open::read_only());
+    cluster.block_on(new.write_at(active, vec![2; 4096])).expect("written");
+    assert_eq!(cluster.block_on(reader.read_at(active, 4096)).expect("read"), vec![2; 4096]);
+    let late = cluster.block_on(old.write_at(active, vec![9; 4096]));
+    assert_eq!(late.expect_err("INV-FENCE").kind, Kind::Fenced);
+
+    cluster.restart(server).expect("restarted");
+    assert_eq!(cluster.block_on(new.read_at(inactive, 4096)).expect("read"), vec![1; 4096]);
+    cluster.block_on(new.write_at(inactive, vec![3; 4096])).expect("written");
 }

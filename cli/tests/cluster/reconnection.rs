@@ -6,7 +6,7 @@ mod remote;
 use std::net::SocketAddr;
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc::Durability;
@@ -95,6 +95,22 @@ fn first_byte(client: &mut NbdClient) -> u8 {
     let mut data = [0; 4096];
     client.read(0, &mut data).expect("read");
     data[0]
+}
+
+#[test]
+fn a_handshake_waits_for_a_meta_leader_instead_of_denying_that_the_export_exists() {
+    let mut site = Site::start();
+    site.cluster.create_volume("w", 8 << 20, 1, Durability::Sync).expect("created");
+    let _gateway = site.gateway("--export-all 2>gateway.log");
+    let _first = site.connect();
+    site.cluster.kill(Daemon::Meta(0)).expect("killed");
+    let address = site.address;
+    let waiting = std::thread::spawn(move || NbdClient::connect(address, "w", 3 * LIMIT));
+    site.shell.await_code("grep -qE 'a client is waiting|refused a client' gateway.log", 0);
+    site.cluster.restart(Daemon::Meta(0)).expect("restarted");
+    let mut client = waiting.join().expect("no panic").expect("the handshake has waited");
+    assert_eq!(first_byte(&mut client), 0);
+    assert!(NbdClient::connect(address, "missing", LIMIT).is_err());
 }
 
 #[test]

@@ -40,10 +40,12 @@ use crate::{
     stats::VolumeStats,
 };
 
+mod corruption;
 mod direct;
 #[expect(dead_code, reason = "the tests over sockets use the rest")]
 #[path = "../../tests/client/fake/mod.rs"]
 mod fake;
+mod inactive;
 mod pacing;
 mod reports;
 mod transport;
@@ -251,6 +253,11 @@ async fn serve(
 ) {
     while let Ok(Some(frame)) = reader.next().await {
         match frame {
+            Frame::Hello(hello)
+                if !hello.padding.is_empty() && fake.world().corrupting == Some(id) =>
+            {
+                return;
+            }
             Frame::Hello(_) => {
                 let welcome = rpc::Welcome { server: id.0, ..rpc::Welcome::default() };
                 sender.send(&Frame::Welcome(welcome));

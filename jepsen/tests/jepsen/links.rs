@@ -1,4 +1,4 @@
-//! Links that fail for one client or only for large packets, and what health reports about them.
+//! Links that fail for one client, lose large packets or corrupt them, and what health reports about them.
 
 use std::{
     fs, thread,
@@ -8,7 +8,7 @@ use std::{
 use tidewater_client::rpc;
 use tidewater_jepsen::{
     disk::{Access, Effect, FaultyDisk, Rule, can_mount},
-    net::{Net, can_cut},
+    net::{Net, Wire, can_cut},
 };
 use tidewater_launcher::{
     Cluster, ClusterSpec, Daemon, ExportSpec, ScratchDir, nbd_client::NbdClient, wait_until,
@@ -125,6 +125,31 @@ fn a_primary_that_one_client_cannot_reach_is_moved() {
 fn a_primary_is_moved_if_large_packets_are_lost_in_either_direction() {
     assert_rerouted(|net, primary| net.block_large(primary, [GATEWAY]).expect("cut"));
     assert_rerouted(|net, primary| net.block_large(GATEWAY, [primary]).expect("cut"));
+}
+
+#[test]
+fn a_host_whose_link_corrupts_data_is_named_and_causes_no_io_error() {
+    if can_cut().inspect_err(|why| testing::skip(why)).is_err() {
+        return;
+    }
+    let places = SERVERS.into_iter().chain([Daemon::Meta(0), GATEWAY]);
+    let net = Net::switched(places, 1).expect("a network");
+    let stage = Stage::start(ClusterSpec { hosts: net.hosts(), ..ClusterSpec::for_tests() });
+    let (primary, id) = stage.primary();
+    net.wire(primary, Wire { corrupt_percent: 10, ..Wire::default() }).expect("a switch");
+
+    // So many packets never all survive the link.
+    let data: Vec<u8> = (0..512_u32 << 10).map(|at| (at % 251) as u8).collect();
+    let mut client = stage.connect(GATEWAY, "v");
+    client.write(0, &data, false).expect("written");
+    let mut read = vec![0; data.len()];
+    client.read(0, &mut read).expect("read");
+    assert!(read == data);
+    stage.await_finding(&["NETWORK_FAULT", &id, "data is corrupted in transit"], true);
+    let findings = stage.findings();
+    let blames_storage =
+        |line: &String| line.starts_with("DEVICE_FAILED") || line.contains("CORRUPT");
+    assert!(!findings.iter().any(blames_storage), "{findings:?}");
 }
 
 #[test]

@@ -82,12 +82,10 @@ impl Access {
 
     /// Waits for the meta nodes if a grant covers `name`, but they have not yet confirmed to which volume it refers.
     pub(super) async fn await_name(&self, name: &str) {
-        if let Some((_, names)) = self.program()
-            && self.has_timed_out
-            && self.matches(name, Right::Read)
-            && names.resolve(name).is_none()
-        {
-            names.refresh(Duration::MAX).await;
+        let Some((_, names)) = self.program() else { return };
+        let mut is_unconfirmed = self.has_timed_out && self.matches(name, Right::Read);
+        while is_unconfirmed && names.resolve(name).is_none() {
+            is_unconfirmed = timeout(REFRESH_TIMEOUT, names.refresh(Duration::MAX)).await.is_err();
         }
     }
 
@@ -131,8 +129,8 @@ mod tests {
         let names = VolumeNames::default();
         let access = Access::of(Caller::Certified(Arc::new(identity)), Some(names)).await;
         assert!(!access.may_demand("granted", Right::Write));
-        let day = Duration::from_hours(24);
-        assert!(timeout(day, access.await_name("granted")).await.is_err(), "the client waits");
-        assert!(timeout(day, access.await_name("other")).await.is_ok());
+        let hour = Duration::from_hours(1);
+        assert!(timeout(hour, access.await_name("granted")).await.is_err(), "the client waits");
+        assert!(timeout(hour, access.await_name("other")).await.is_ok());
     }
 }

@@ -48,7 +48,7 @@ fn attachment(world: &World) -> rpc::Attachment {
         session: SESSION.0,
         volume: VOLUME.0,
         token: world.token.0,
-        ready: true,
+        ready: world.inactive.is_empty(),
         handover: world.handover.into(),
         ..rpc::Attachment::default()
     }
@@ -65,6 +65,7 @@ fn segment(world: &World, index: u32) -> Option<rpc::Segment> {
         token: world.token.0,
         primary: route.primary.0,
         members: members.collect(),
+        active_token: (!world.inactive.contains(&index)).then_some(world.token.0),
         ..rpc::Segment::default()
     })
 }

@@ -66,6 +66,10 @@ pub(crate) struct World {
     pub(crate) placed_ms: u64,
     /// Faults for the next requests, in order.
     pub(crate) faults: Vec<Fault>,
+    /// The server whose link corrupts every write and every padded handshake.
+    pub(crate) corrupting: Option<ServerId>,
+    /// The segments that the attach does not wait for.
+    pub(crate) inactive: BTreeSet<u32>,
     pub(crate) meta_down: bool,
     pub(crate) meta_calls: u64,
     /// Operation numbers of the modifications received, including retries.
@@ -102,6 +106,8 @@ impl Fake {
             absent_ms: 0,
             placed_ms: 0,
             faults: Vec::new(),
+            corrupting: None,
+            inactive: BTreeSet::new(),
             meta_down: false,
             meta_calls: 0,
             arrived: Vec::new(),

@@ -78,6 +78,14 @@ pub(crate) fn answer(fake: &Fake, server: ServerId, request: &Request<Payload>) 
     if request.token < world.token {
         return refused(Refusal::Fenced(world.token));
     }
+    if world.inactive.contains(&index) {
+        return refused(Refusal::Busy);
+    }
+    if let Action::Write { extent, data } = &request.action
+        && (world.corrupting == Some(server) || data.verify(*extent).is_err())
+    {
+        return refused(Refusal::BadSum);
+    }
     let fault = if world.faults.is_empty() { None } else { Some(world.faults.remove(0)) };
     match fault {
         Some(Fault::Ignore) => return Answer::Nothing,

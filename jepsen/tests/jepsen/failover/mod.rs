@@ -6,5 +6,6 @@ mod cleanup;
 mod dns;
 mod kernel;
 mod postgres;
+mod reach;
 mod redis;
 mod stage;

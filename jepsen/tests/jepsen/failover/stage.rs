@@ -28,6 +28,8 @@ pub(crate) struct Stage {
     pub(crate) agents: BTreeMap<String, Companion>,
     pub(crate) redirectors: Vec<Companion>,
     pub(crate) cluster: Cluster,
+    /// The replication factor of the volumes that [`Self::deploy`] creates.
+    pub(crate) replicas: u32,
     net: Net,
     ports: Ports,
     agent_args: Vec<String>,
@@ -81,6 +83,7 @@ impl Stage {
             agents: BTreeMap::new(),
             redirectors: Vec::new(),
             cluster,
+            replicas: 3,
             net,
             ports,
             agent_args: Vec::new(),
@@ -106,7 +109,7 @@ impl Stage {
     ) -> rpc::SupervisedProgram {
         for volume in volumes {
             self.cluster
-                .create_volume(volume, 256 << 20, 3, rpc::Durability::Sync)
+                .create_volume(volume, 256 << 20, self.replicas, rpc::Durability::Sync)
                 .expect("created");
             self.agent_args.push(format!("--mount={volume}={}", self.path(volume)));
         }
