@@ -193,6 +193,7 @@ enum BackupVerb {
 pub fn main() -> ExitCode {
     tidewater_launcher::follow_parent();
     tidewater_launcher::use_own_binary();
+    tidewater_proto::host_name::initialise(tidewater_join::configured_host_name);
     meta_nodes::remember_for_user();
     if let Some(code) = crate::helper::run().or_else(crate::fstab::run) {
         return code;
@@ -293,6 +294,21 @@ fn caller(noun: &Noun) -> Option<Caller> {
     }
 }
 
+/// systemd does not restart a service after a usage error, so a wrong clock at boot must not cause one.
+fn load_credentials(directory: &std::path::Path, noun: &Noun) -> Result<tls::Credentials, Failure> {
+    let is_service = matches!(
+        noun,
+        Noun::Failover(_) | Noun::Telemetry(telemetry::Noun::Agent(_)) | Noun::Backup(_)
+    );
+    tls::Credentials::load(directory, tls::Mode::Require).map_err(|error| {
+        if is_service && error.is_out_of_date {
+            Failure::new(Code::Other, error.to_string())
+        } else {
+            error.into()
+        }
+    })
+}
+
 fn run(args: Args) -> Result<(), Failure> {
     let Args { mut global, noun } = args;
     let caller = caller(&noun);
@@ -307,7 +323,7 @@ fn run(args: Args) -> Result<(), Failure> {
         // These commands must work with a revoked certificate, start a cluster of their own, or have no certificate yet.
         tls::install(None);
     } else if let Some(directory) = &global.tls_dir {
-        tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
+        tls::install(Some(load_credentials(directory, &noun)?));
     }
     if matches!(noun, Noun::Demo(_) | Noun::Up(_)) {
         // A launched cluster leaves nothing in the user's home directory.

@@ -7,12 +7,13 @@ use std::{
 };
 
 use tidewater_base::file_system::existing;
-use tidewater_proto::meta_client::{
-    MetaClient,
-    store::{self, Directory},
+use tidewater_proto::{
+    host_name,
+    meta_client::{
+        MetaClient,
+        store::{self, Directory},
+    },
 };
-
-use crate::server::host_name;
 
 /// The state directory of this process's systemd unit, or else that of its user.
 pub(crate) fn state_root() -> Option<PathBuf> {
@@ -32,7 +33,7 @@ pub(crate) fn remember_for_user() {
         found.is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw())
     };
     // A home directory may be shared between machines, on which one address can mean different clusters.
-    let name = format!("meta-nodes-{}", host_name());
+    let name = format!("meta-nodes-{}", host_name::current());
     store::install(state_root().filter(is_own).map(|root| Directory::User(root.join(name))));
 }
 

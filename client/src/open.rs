@@ -2,7 +2,7 @@
 
 use std::{fs::File, num::NonZeroUsize, path::PathBuf, sync::Arc, time::Duration};
 
-use tidewater_proto::{ids::VolumeId, rpc, tls};
+use tidewater_proto::{host_name, ids::VolumeId, rpc, tls};
 use tokio_util::sync::CancellationToken;
 
 use crate::keys::{Access, Secret, VolumeKey};
@@ -163,7 +163,7 @@ impl Open {
             needed_segments: Some(0),
             intent: Intent::New,
             conflicts: Conflicts::default(),
-            holder: Holder { host: hostname(), ..Holder::default() },
+            holder: Holder { host: host_name::current(), ..Holder::default() },
             io: IoOptions {
                 queue_depth: QUEUE_DEPTH,
                 timeout: IO_TIMEOUT,
@@ -517,9 +517,4 @@ impl Open {
             ..asked
         }
     }
-}
-
-pub(crate) fn hostname() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .map_or_else(|_| "unknown".to_owned(), |name| name.trim().to_owned())
 }

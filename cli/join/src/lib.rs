@@ -27,7 +27,7 @@ pub use self::{
     defaults::HostDefaults,
     join::{JoinArgs, Joined, run},
     membership::find_removal,
-    settings::quoted,
+    settings::{configured_host_name, quoted},
     setup::{NewCluster, SetupArgs, set_up},
     token::{Files, Token, new_secret, sha256},
 };

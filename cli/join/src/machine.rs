@@ -9,7 +9,10 @@ use tidewater_base::{
     config::{self, ChunkserverFile, MetaFile},
     failure::{Code, Failure},
 };
-use tidewater_proto::tls::{CA_FILE, Role};
+use tidewater_proto::{
+    host_name::{CONFIG_VARIABLE, SYSTEM_CONFIG, USER_CONFIG},
+    tls::{CA_FILE, Role},
+};
 
 use super::{
     files::{self, Account, PRIVATE, PUBLIC},
@@ -18,9 +21,7 @@ use super::{
     token::{Files, Token},
 };
 
-const CONFIG_VARIABLE: &str = "TIDEWATER_CONFIG_DIR";
-/// The directories and the account of the Debian package.
-const SYSTEM_CONFIG: &str = "/etc/tidewater";
+/// The data directory and the account of the Debian package.
 const SYSTEM_DATA: &str = "/var/lib/tidewater";
 const SYSTEM_USER: &str = "tidewater";
 
@@ -99,7 +100,7 @@ fn default_directory(system: &str, in_home: &str) -> PathBuf {
 pub(super) fn config_directory(given: Option<&Path>) -> Result<PathBuf, Failure> {
     let inherited = std::env::var_os(CONFIG_VARIABLE).filter(|path| !path.is_empty());
     let chosen = given.map(PathBuf::from).or(inherited.map(PathBuf::from));
-    absolute(&chosen.unwrap_or_else(|| default_directory(SYSTEM_CONFIG, ".config/tidewater")))
+    absolute(&chosen.unwrap_or_else(|| default_directory(SYSTEM_CONFIG, USER_CONFIG)))
 }
 
 /// Creates the configuration directory, and keeps other set-ups and joins out of it until the file is dropped.

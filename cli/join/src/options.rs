@@ -64,8 +64,7 @@ impl MachineArgs {
             }
             (_, Some(earlier)) => earlier.name.clone(),
             (Some(given), None) => given.clone(),
-            // Clients report the full host name too, by which they find the replicas on their own host.
-            (None, None) => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            (None, None) => tidewater_proto::host_name::of_kernel(),
         };
         let is_valid = name.len() <= NAME_BYTES_MAX
             && name.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -9,7 +9,10 @@ use tidewater_base::{
     config::{self, ChunkserverFile, GatewayFile, MetaFile, TopologyFile},
     failure::Failure,
 };
-use tidewater_proto::tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR};
+use tidewater_proto::{
+    host_name,
+    tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR},
+};
 use toml::{Table, Value};
 
 use super::{
@@ -52,11 +55,21 @@ pub(super) fn chunkserver_address(file: &Path) -> Result<String, Failure> {
     Ok(SocketAddr::new(advertise.unwrap_or(listen.ip()), listen.port()).to_string())
 }
 
+/// The host name that `setup` or `join` has written to the files in the configuration directory `config`.
+pub fn configured_host_name(config: &Path) -> Option<String> {
+    // Every server has this file. One that an operator wrote may have been copied to several hosts.
+    let path = config.join("gateway.toml");
+    files::read(&path).ok()?.filter(|text| text.starts_with(HEADER))?;
+    let gateway: GatewayFile = config::read(&path).ok()?;
+    Some(gateway.topology.host).filter(|name| !name.is_empty())
+}
+
 impl Settings<'_> {
     pub(super) fn write(&self) -> Result<(), Failure> {
         let machine = self.machine;
         let member = &machine.member;
         let mut endpoints = self.admission.endpoints.clone();
+        self.record_host_name()?;
         if !member.is_server() {
             self.write_backup_endpoints(&endpoints)?;
             return write_environment(&machine.environment_file(), &endpoints, &machine.tls);
@@ -89,6 +102,17 @@ impl Settings<'_> {
             self.write_client_files(&endpoints)?;
         }
         Ok(())
+    }
+
+    /// A machine that joins without a host's name, such as a client, keeps the name that it has now.
+    fn record_host_name(&self) -> Result<(), Failure> {
+        let config = &self.machine.config;
+        let given = Some(self.host_label()).filter(|label| !label.is_empty()).map(str::to_owned);
+        let name = given
+            .or_else(|| host_name::in_directory(config))
+            .or_else(|| configured_host_name(config))
+            .unwrap_or_else(host_name::of_kernel);
+        files::write(&config.join(host_name::FILE), &host_name::record(&name), PUBLIC, None)
     }
 
     /// Points the installed backup services at the cluster, unless the operator has chosen their endpoints.

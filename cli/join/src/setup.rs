@@ -16,6 +16,8 @@ use tidewater_base::{
 };
 use tidewater_client::Cluster;
 use tidewater_proto::{
+    clock,
+    protection::readable_time,
     rpc,
     tls::{self, Credentials, HOST_ADMIN_DIR, Mode, Role, key_pair_files},
     units::Span,
@@ -136,6 +138,12 @@ impl Setup<'_> {
             return Ok(earlier.clone());
         }
         checks::unused(machine, &[])?;
+        // The certificates would have expired by the time that the clock is right.
+        if clock::now_seconds() < clock::EARLIEST_SECONDS {
+            let message = format!("this host's clock shows {}", readable_time(clock::now_ms()));
+            return Err(Failure::new(Code::Conflict, message)
+                .hint("correct the clock, and run this command again"));
+        }
         // Two clusters with one CA accept each other's certificates, so sharing it must be deliberate.
         if self.args.ca.is_none() && self.ca.exists() {
             return Err(Failure::new(

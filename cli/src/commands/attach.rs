@@ -91,7 +91,7 @@ async fn withdraw(context: &Context, volumes: &[String], to: &Handover) -> Resul
 }
 
 async fn warn_unless_announced(context: &Context, args: &HandoverArgs) {
-    let host = args.to.clone().unwrap_or_else(crate::server::host_name);
+    let host = args.to.clone().unwrap_or_else(tidewater_proto::host_name::current);
     let is_open = |holder: &rpc::Attachment| {
         holder.handover_to.eq_ignore_ascii_case(&host)
             && matches!(

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tidewater_proto::{record::SegmentRecord, rpc};
 
 use super::{ServerArg, node, volume};
-use crate::{commands::Context, failure::Failure, output::item, server::host_name};
+use crate::{commands::Context, failure::Failure, output::item};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -56,7 +56,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 /// The actor recorded in the audit log, as USER@HOST.
 pub(crate) fn actor() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "operator".to_owned());
-    format!("{user}@{}", host_name())
+    format!("{user}@{}", tidewater_proto::host_name::current())
 }
 
 /// Prints the placed segments of a volume.

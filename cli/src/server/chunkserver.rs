@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     ChunkserverVerb, abort_on_panic,
     capacity::{self, Claim, Reserved},
-    file_or_default, host_name, memory, mount_points, private,
+    file_or_default, memory, mount_points, private,
     resources::Resources,
     rotation, set_up_process,
     sizing::{self, Disks},
@@ -157,7 +157,7 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
     let mut topology = file.topology;
     let rebuild = RebuildRate::default();
     if topology.host.is_empty() {
-        topology.host = host_name();
+        topology.host = tidewater_proto::host_name::current();
     }
     Ok(ChunkserverConfig {
         meta: if file.meta.is_empty() { vec![DEFAULT_META.to_owned()] } else { file.meta },

@@ -100,14 +100,28 @@ fn policy(listed: TakeOverName, flag: Option<TakeOverName>) -> TakeOverName {
 /// The directory for this gateway's state. Clients reconnect to an address, so that tells gateways apart.
 fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
     let root = file.state_dir.clone().or_else(meta_nodes::state_root)?;
-    // A home directory may be shared between machines.
-    let host = file.state_dir.is_none().then(|| rustix::system::uname().nodename().to_owned());
     let unix = file.unix.as_ref().and_then(|path| std::path::absolute(path).ok());
-    let listen = file.listen.map(|address| address.to_string()).unwrap_or_default();
-    let host = host.unwrap_or_default();
     let unix = unix.unwrap_or_default();
-    let address = format!("{} {listen} {}", host.to_string_lossy(), unix.display());
-    Some(root.join(format!("gateway-{:016x}", checksum::sum(address.as_bytes()))))
+    let listen = file.listen.map(|address| address.to_string()).unwrap_or_default();
+    let of_host = |host: &str| {
+        let address = format!("{host} {listen} {}", unix.display());
+        root.join(format!("gateway-{:016x}", checksum::sum(address.as_bytes())))
+    };
+    if file.state_dir.is_some() {
+        return Some(of_host(""));
+    }
+    // A home directory may be shared between machines.
+    let directory = of_host(&host_name::current());
+    // Release 0.4.0 used the kernel's host name, even if the host had joined under another.
+    let former = of_host(&host_name::of_kernel());
+    if !directory.exists() && former.exists() {
+        if std::fs::rename(&former, &directory).is_err() {
+            return Some(former);
+        }
+        let cache = |directory: &PathBuf| directory.with_extension("meta-nodes");
+        std::fs::rename(cache(&former), cache(&directory)).ok();
+    }
+    Some(directory)
 }
 
 /// The mode and the group id of the Unix socket.

@@ -69,7 +69,8 @@ fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     install_users("admin-group", file.admin_group.as_deref(), file.allow_plaintext)?;
     let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
     let telemetry = file.telemetry_config()?;
-    let config = MetaConfig { machine_name: Some(super::host_name()), ..file.config()? };
+    let config =
+        MetaConfig { machine_name: Some(tidewater_proto::host_name::current()), ..file.config()? };
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_plaintext(&[config.listen])?;
     mount_points::check(path, std::slice::from_ref(&config.dir), &[])?;

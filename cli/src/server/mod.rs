@@ -129,11 +129,6 @@ pub(crate) fn set_up_process() {
     tidewater_proto::resources::set_up();
 }
 
-/// This machine's name.
-pub(crate) fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use std::{env, os::unix::process::ExitStatusExt as _, process::Command, thread};

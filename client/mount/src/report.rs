@@ -25,7 +25,7 @@ impl<'a> Reporter<'a> {
         let path = target.usage.directory.clone().or_else(|| target.source.device());
         let report = rpc::MountReport {
             volume,
-            host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            host: tidewater_proto::host_name::current(),
             path: path.unwrap_or_default().display().to_string(),
             problem: problem.into(),
             reason: String::new(),

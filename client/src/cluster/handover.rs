@@ -37,7 +37,7 @@ impl Handover {
 
     /// A handover to a client with this machine's host name.
     pub fn to_this_host() -> Self {
-        Self::to(crate::open::hostname())
+        Self::to(tidewater_proto::host_name::current())
     }
 
     /// Sets the time within which the destination must open the volume, from 1 second to 24 hours. The default is

@@ -73,7 +73,7 @@ use self::{
     listeners::UnixPermissions,
     state::StateStore,
 };
-use crate::{cluster::round_trips, open::hostname};
+use crate::cluster::round_trips;
 
 /// Additional time for detaching the volumes after graceful shutdown times out.
 const DETACH_MAX: Duration = Duration::from_secs(5);
@@ -340,7 +340,8 @@ impl Gateway {
         }
         ready(&listeners);
         // A gateway without exports measures too, so that its distances are known before a guest migrates to it.
-        let measuring = round_trips::run(config.endpoints.clone(), hostname());
+        let measuring =
+            round_trips::run(config.endpoints.clone(), tidewater_proto::host_name::current());
         let _measuring = AbortOnDropHandle::new(tokio::task::spawn_local(Box::pin(measuring)));
         let serving = async {
             let stopping = async {

@@ -100,7 +100,7 @@ impl Cluster {
             let message = "program and instance names must be 1 to 255 bytes of printable text";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        let host = crate::open::hostname();
+        let host = tidewater_proto::host_name::current();
         let names = rpc::ResourceReport { program, instance, host, ..Default::default() };
         let task = tokio::spawn(report(self.clone(), Sampler::new(target)?, names));
         Ok(Profiler(AbortOnDropHandle::new(task)))
@@ -108,7 +108,7 @@ impl Cluster {
 
     /// Profiles a virtual machine's process, whose instance is this host and is registered by its attachments.
     pub(crate) fn profile_guest(&self, program: String, pid: i32) -> Option<Profiler> {
-        let host = crate::open::hostname();
+        let host = tidewater_proto::host_name::current();
         let names = rpc::ResourceReport {
             program,
             instance: host.clone(),

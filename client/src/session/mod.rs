@@ -19,6 +19,7 @@ mod dial;
 mod direct;
 mod encrypted;
 mod environment;
+mod former_name;
 mod heartbeat;
 mod inherit;
 mod inherited_cache;

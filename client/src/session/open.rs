@@ -47,6 +47,11 @@ impl LocalVolume {
         let intent = file.as_ref().map_or_else(|| options.intent.clone(), ResumeFile::intent);
         let mut options = options.clone().intending(intent);
         options.holder.process = Some(super::process::own());
+        let former = Box::pin(super::former_name::find(&meta, volume, &options));
+        let former = options.given_up.run_until_cancelled(former).await;
+        if let Some(holder) = former.unwrap_or(Ok(None)).map_err(failed)? {
+            options.holder = holder;
+        }
         let access = Box::pin(options.access.clone().resolve(&meta, ATTACH, volume));
         // If the caller cancels, continue anyway: the attach below reports the cancellation.
         let access = options.given_up.run_until_cancelled(access).await;

@@ -17,7 +17,6 @@ use crate::{
     },
     failure::{Code, Failure},
     helper,
-    server::host_name,
     units::Span,
 };
 
@@ -84,7 +83,8 @@ impl Args {
         if let Some(program) = &self.program {
             let holder = request.holder.get_or_insert_default();
             holder.program.clone_from(program);
-            holder.instance = self.instance.clone().unwrap_or_else(host_name);
+            holder.instance =
+                self.instance.clone().unwrap_or_else(tidewater_proto::host_name::current);
         }
         Ok(request)
     }

@@ -37,8 +37,8 @@ enum StopSignal {
 pub(crate) struct RunArgs {
     /// Program name, as in `program apply`
     name: String,
-    /// Id of this instance
-    #[arg(long)]
+    /// Id of this instance [default: the host name]
+    #[arg(long, default_value_t = tidewater_proto::host_name::current(), hide_default_value = true)]
     instance: String,
     /// Gate address for redirectors [default: the first free port of 7440-7471, on the address that reaches the meta nodes]
     #[arg(long)]
@@ -165,7 +165,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     };
     let mut config = AgentConfig::new(&args.name, &args.instance, listen);
     config.topology = rpc::Topology {
-        host: args.host.clone().unwrap_or_else(server::host_name),
+        host: args.host.clone().unwrap_or_else(tidewater_proto::host_name::current),
         rack: args.rack.clone(),
         zone: args.zone.clone(),
         region: args.region.clone(),

@@ -80,7 +80,7 @@ fn cgroup_directory(path: PathBuf) -> PathBuf {
 }
 
 async fn profile(context: &Context, args: Profile) -> Result<(), Failure> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = tidewater_proto::host_name::current();
     let program = args.program.unwrap_or_default();
     let instance = args.instance.unwrap_or_else(|| host.clone());
     let cgroup = args.cgroup.map(|path| Target::Cgroup(cgroup_directory(path)));

@@ -54,10 +54,6 @@ impl Programs {
     }
 }
 
-fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
 impl Reporter {
     async fn follow(self: Arc<Self>, pod: PodName, mut ended: oneshot::Receiver<Infallible>) {
         let mut registered = None;
@@ -88,7 +84,7 @@ impl Reporter {
         let holder = registered.insert(holder);
         let instance = rpc::Instance {
             id: holder.instance.clone(),
-            host: hostname(),
+            host: tidewater_proto::host_name::current(),
             topology: Some(holder.topology()),
         };
         let request =
@@ -112,8 +108,9 @@ impl Reporter {
         let request = rpc::RegisterProgramRequest { name: name(), instances: Vec::new() };
         let mut instances = self.cluster.register_program(request).await?.instances;
         // The next pod of a StatefulSet has the same name, and may already run elsewhere.
-        let is_here =
-            |found: &rpc::Instance| found.id == holder.instance && found.host == hostname();
+        let is_here = |found: &rpc::Instance| {
+            found.id == holder.instance && found.host == tidewater_proto::host_name::current()
+        };
         if let Some(index) = instances.iter().position(is_here) {
             let instance = instances.swap_remove(index).id;
             self.cluster

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::access::Access;
-use crate::{Cluster, gateway::exports::ExportHandle, open::hostname, profile::Profiler};
+use crate::{Cluster, gateway::exports::ExportHandle, profile::Profiler};
 
 /// Keeps a client from naming itself after a program that is not a virtual machine.
 pub(super) const PREFIX: &str = "vm/";
@@ -161,7 +161,7 @@ impl Disk {
         self.confirmed = None;
         // Chunkservers refuse a name that is not granted, so requests carry only one that the leader has accepted.
         set_alias(&export, None).await;
-        let alias = program.map(|program| (program, hostname()));
+        let alias = program.map(|program| (program, tidewater_proto::host_name::current()));
         let (program, instance) = alias.clone().unwrap_or_default();
         let request = rpc::AttributeRequest { session: session.0, program, instance };
         match cluster.attribute_attachment(request).await {
