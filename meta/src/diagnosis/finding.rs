@@ -287,6 +287,14 @@ findings! {
         remedy: "Start or uncordon the servers of the other domains, or add space there. The leader then spreads the \
                  data.",
     }
+    /// A chunkserver's writes wait, because the file system of a device, the journal or the catalog refuses them.
+    FileSystemFull = "FILE_SYSTEM_FULL" {
+        severity: Warning,
+        subject: Disk,
+        source: Check(checks::servers::full_disks),
+        remedy: "Delete other files or snapshots of that file system, or raise its quota. Writes then resume by \
+                 themselves.",
+    }
     /// The file system of a device or a meta node is nearly full.
     FileSystemLow = "FILE_SYSTEM_LOW" {
         severity: Warning,

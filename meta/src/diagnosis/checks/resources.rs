@@ -2,6 +2,7 @@
 
 use tidewater_proto::{rpc::ProcessResources, units::ByteSize};
 
+use super::servers::disk_problem;
 use crate::{
     diagnosis::{Observations, Problem},
     state::ClusterState,
@@ -74,12 +75,14 @@ pub(crate) fn low_file_systems(state: &ClusterState, observed: &Observations) ->
     let mut found = Vec::new();
     for (server, health) in observed.server_reports(state) {
         for low in &health.low_file_systems {
-            let message = format!(
-                "the file system has {} MiB left, less than the device's unused capacity; free space, or the server \
-                 will refuse new data",
-                low.free_bytes >> 20
-            );
-            found.push((format!("{server}/{}", low.device), message));
+            let danger = if health.copy_on_write_disks.contains(&low.device) {
+                "and copies on write, as ZFS does; free space, or even overwrites will wait"
+            } else {
+                "less than the device's unused capacity; free space, or the server will refuse new data"
+            };
+            let message =
+                format!("the file system has {} MiB left, {danger}", low.free_bytes >> 20);
+            found.push(disk_problem(state, server, &low.device, &message));
         }
     }
     for (node, health) in observed.meta_reports() {

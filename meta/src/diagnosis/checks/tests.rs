@@ -283,6 +283,25 @@ fn process_reports_raise_their_findings_in_a_stable_order() {
 }
 
 #[test]
+fn a_full_copy_on_write_disk_is_named_with_its_host_and_not_as_sick() {
+    let name = "journal".to_owned();
+    let health = rpc::ProcessHealth {
+        sick_disks: vec![rpc::SickDisk { name: name.clone(), reason: "it is full".into() }],
+        low_file_systems: vec![rpc::LowFileSystem { device: name.clone(), free_bytes: 0 }],
+        full_disks: vec![name.clone()],
+        copy_on_write_disks: vec![name],
+        ..Default::default()
+    };
+    let raised = run_checks(&observations(&health));
+    let state = world(1, &["v"]).state;
+    let host = &state.servers.values().next().expect("one server").topology.host;
+    let expected = ("s1/journal".to_owned(), format!("on host {host}, it is full"));
+    assert_eq!(raised[&Finding::FileSystemFull][..], [expected]);
+    assert!(raised[&Finding::FileSystemLow][0].1.ends_with("even overwrites will wait"));
+    assert!(!raised.contains_key(&Finding::DeviceSick));
+}
+
+#[test]
 fn down_meta_node_is_raised() {
     let mut observed = observations(&rpc::ProcessHealth::default());
     observed.peers.insert(MetaId(3), Err("no response".into()));
