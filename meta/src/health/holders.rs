@@ -14,7 +14,7 @@ use tidewater_proto::ids::SessionId;
 
 use self::activity::Activity;
 use crate::{
-    fleet::Millis,
+    fleet::{Millis, SLOW_TIMEOUTS},
     state::{
         ClusterState,
         apply::batch::BATCH_MAX,
@@ -49,6 +49,8 @@ pub(crate) struct Holders {
     reviewed: Millis,
     /// The start of the current period of uninterrupted reviews.
     listening_since: Millis,
+    /// Until this time, silence counts at a fraction of its length, because this node has lacked CPU time.
+    starved_until: Millis,
     /// Hosts whose holders are silent because a certificate has expired. Detaching them would lose writes.
     locked_out: BTreeSet<String>,
     /// Each session's last heartbeat, or the first review that found it.
@@ -68,6 +70,15 @@ impl Holders {
         if term > self.term {
             *self = Self { term, reviewed: now, listening_since: now, ..Self::default() };
         }
+    }
+
+    /// Records a lasting shortage of CPU time. Afterwards, holders get a few heartbeats to catch up.
+    pub(crate) fn note_starved(&mut self, now: Millis) {
+        self.starved_until = now + LATE_AFTER;
+    }
+
+    fn discount(&self, silence: Millis, now: Millis) -> Millis {
+        if now < self.starved_until { silence / SLOW_TIMEOUTS } else { silence }
     }
 
     pub(crate) fn set_locked_out(&mut self, hosts: BTreeSet<String>) {
@@ -97,7 +108,7 @@ impl Holders {
 
     /// Like [`age`](Self::age), but counts only the time in which this leader could have heard a heartbeat.
     pub(crate) fn silence(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
-        self.age(term, row, now).map(|age| age.min(self.listened(now)))
+        self.age(term, row, now).map(|age| self.discount(age.min(self.listened(now)), now))
     }
 
     /// The other signs of life in `term`, for recording them.
@@ -208,7 +219,7 @@ impl Holders {
     }
 
     fn silent_for(&self, heard: Millis, now: Millis) -> Millis {
-        now.saturating_sub(heard.max(self.listening_since))
+        self.discount(now.saturating_sub(heard.max(self.listening_since)), now)
     }
 
     fn abandoned_snapshots(&mut self, state: &ClusterState, now: Millis) -> Vec<Command> {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tidewater_proto::rpc::MountProblem;
+use tidewater_proto::rpc::{CpuShortage, MountProblem};
 
 use crate::{
     consensus::Consensus,
@@ -79,6 +79,9 @@ async fn review(
     let view = consensus.view();
     let locked_out = clients.processes().locked_out_hosts().map(str::to_owned).collect();
     clients.holders().set_locked_out(locked_out);
+    if consensus.peers.links.own_shortage() == CpuShortage::Lasting {
+        clients.holders().note_starved(consensus.now());
+    }
     let mut verdict = clients.holders().review(&view.state, term, consensus.now());
     let ended = view.state.volumes.values().filter_map(|row| end_of_announcement(row, clock));
     verdict.commands.extend(ended.map(Command::Handover));

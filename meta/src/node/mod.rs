@@ -8,6 +8,7 @@ mod membership;
 pub(crate) mod metrics;
 mod preference;
 mod prober;
+mod pulse;
 mod renewal;
 mod revocations;
 mod succession;
@@ -214,7 +215,7 @@ impl MetaNode {
             snapshots,
         };
         let executors = threads.executors.clone();
-        let tasks = tasks::spawn_all(&node, store, &executors.work);
+        let tasks = tasks::spawn_all(&node, store, &executors);
         let server = serve(Arc::clone(&node), raft_service, listener, credentials, executors);
         let server = Some(tokio::spawn(server));
         tracing::info!(node = node.consensus.id, %address, "meta node started");

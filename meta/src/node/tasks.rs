@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::{runtime::Handle, task::JoinHandle};
+use tokio::task::JoinHandle;
 
 use super::{
-    change_log, membership, preference, prober, renewal, revocations, succession, watchdog,
+    change_log, membership, preference, prober, pulse, renewal, revocations, succession, watchdog,
 };
 use crate::{
     config::MetaConfig,
@@ -20,13 +20,14 @@ use crate::{
     raft::store::Store,
     service::handles::Handles,
     telemetry,
+    threads::Executors,
 };
 
 /// Returns the tasks with their names. Each returns once the node is closing.
 pub(super) fn spawn_all(
     handles: &Arc<Handles>,
     store: Store,
-    work: &Handle,
+    executors: &Executors,
 ) -> Vec<(JoinHandle<()>, &'static str)> {
     // Runs a loop with the named handles, and drops it at shutdown.
     macro_rules! until_closing {
@@ -58,7 +59,7 @@ pub(super) fn spawn_all(
         let estimates = || all.predictor.estimates();
         telemetry::run(&all.consensus, &all.telemetry, &all.warnings, &estimates).await;
     };
-    let on_work_threads = work.enter();
+    let on_work_threads = executors.work.enter();
     let mut tasks = vec![
         (
             until_closing!(planning::run(consensus, config, fleet, telemetry, warnings, absence)),
@@ -100,6 +101,9 @@ pub(super) fn spawn_all(
         (tokio::spawn(predictor::run(Arc::new(loops))), "predictor"),
     ];
     drop(on_work_threads);
+    let on_heartbeat_thread = executors.heartbeats.enter();
+    tasks.push((until_closing!(pulse::run(consensus, fleet)), "pulse"));
+    drop(on_heartbeat_thread);
     // These run beside Raft, so they must not lock the state.
     tasks.extend([
         (until_closing!(adapt_timing(consensus)), "timing"),

@@ -61,7 +61,8 @@ pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
         Some(withdrawal) => withdrawal.leader.as_ref().map(|leader| leader.id),
         None => metrics.current_leader,
     };
-    let health = Some(consensus.disk.health());
+    let cpu_shortage = consensus.peers.links.own_shortage().into();
+    let health = Some(rpc::ProcessHealth { cpu_shortage, ..consensus.disk.health() });
     let matched = |id: u64| {
         let own = if id == consensus.id { metrics.last_log_index } else { None };
         replicated(&metrics, id).or(own).unwrap_or_default()

@@ -39,7 +39,15 @@ async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
     for (node, answer) in status.nodes.iter().zip(answers) {
         let why = match answer {
             Ok(status) if status.node == node.id => {
-                for disk in status.health.unwrap_or_default().sick_disks {
+                let health = status.health.unwrap_or_default();
+                if health.cpu_shortage() == rpc::CpuShortage::Lasting {
+                    let message = format!(
+                        "the meta node at {} lacks CPU time; check its CPU limit and the load of its host",
+                        node.address
+                    );
+                    findings.add(Finding::CpuStarved, &[], || (format!("m{}", node.id), message));
+                }
+                for disk in health.sick_disks {
                     findings
                         .add(Finding::MetaDiskHung, &[], || (format!("m{}", node.id), disk.reason));
                 }
