@@ -375,6 +375,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_latency_that_a_starved_server_measures_counts_against_itself() {
+        let mut edges = edges(&[(1, 1, 900), (2, 2, 900), (1, 2, SLOW)]);
+        edges[2].is_observer_starved = true;
+        assert_eq!(blame(&edges, &LIMITS), [ServerId(1)]);
+    }
+
     /// Runs detection every 100 ms and returns each mark change as `(time, server, is_slow)`.
     fn run(
         slowness: &mut Slowness,

@@ -8,6 +8,7 @@ mod load;
 mod marked;
 mod partitions;
 mod paused;
+mod probation;
 mod restarts;
 mod scale;
 mod sizes;

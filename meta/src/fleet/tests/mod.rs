@@ -1,1 +1,4 @@
 mod liveness;
+mod probation;
+mod slow_leader;
+mod status;
