@@ -305,6 +305,13 @@ impl World {
         }
     }
 
+    /// Lets every attach return as if all segments were inactive. Each client must then fence the segments itself, and a
+    /// stale read or a late write of its rival makes the history fail to be linearizable.
+    pub fn attach_early(&mut self) {
+        self.settings.attaches_early = true;
+        self.history.omit_attaches();
+    }
+
     /// Starts an attach, unless the client is busy or its takeover is not due yet.
     pub(crate) fn attach(&mut self, client: u32) {
         let now = self.queue.now();
@@ -338,7 +345,9 @@ impl World {
         };
         let token = session.token().0 as i64;
         self.history.attach(now, process, Kind::Ok, Some(session.id().0), Some(token));
-        self.direct.checker.attached(session.token());
+        if !self.settings.attaches_early {
+            self.direct.checker.attached(session.token());
+        }
         own.session = Some(session);
         // Earliest time at which this client takes the volume back after being fenced.
         let lasts = self.random.within(10 * SECOND..60 * SECOND);

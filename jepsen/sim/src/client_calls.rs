@@ -143,7 +143,8 @@ impl World {
                     record.map(|record| Ok(MetaReply::EnsureSegment(record.as_ref().into())))
                 }
                 Awaited::Ready(session) => {
-                    let is_decided = core.attachment(session).is_none_or(|(_, is_ready)| is_ready);
+                    let is_decided = self.settings.attaches_early
+                        || core.attachment(session).is_none_or(|(_, is_ready)| is_ready);
                     is_decided.then(|| attach_reply(core, VOLUME_ID, SEGMENT_BYTES, session))
                 }
             };

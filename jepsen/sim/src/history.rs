@@ -30,6 +30,11 @@ impl History {
         Self { exclusive, ..Self::default() }
     }
 
+    /// Stops recording attaches, so that the checkers do not take their return for a fence of the whole volume.
+    pub(crate) fn omit_attaches(&mut self) {
+        self.exclusive = false;
+    }
+
     /// Records an attach event. Shared attachments fence no other client, so they are not recorded.
     pub(crate) fn attach(
         &mut self,

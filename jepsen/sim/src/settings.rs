@@ -13,6 +13,8 @@ pub struct Settings {
     pub layout: Layout,
     /// Whether clients attach exclusively and take the volume over from each other.
     pub exclusive: bool,
+    /// Whether an attach returns before any segment has acknowledged its token.
+    pub attaches_early: bool,
     /// Processes of each client.
     pub processes: Vec<usize>,
     /// Whether each process owns one window and also zeroes and discards in it. Zeroes are not unique values,
@@ -34,7 +36,7 @@ impl Settings {
             (false, false) => vec![2, 2, 2],
             (false, true) => vec![2, 2, 1],
         };
-        Self { servers, drift_ppm, layout, exclusive, processes, alone }
+        Self { servers, drift_ppm, layout, exclusive, attaches_early: false, processes, alone }
     }
 
     /// Replaces the clients with two that take the volume from each other.

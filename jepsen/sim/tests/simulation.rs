@@ -397,6 +397,26 @@ fn fresh_seeds_pass_with_direct_reads() {
 }
 
 #[test]
+fn take_overs_that_wait_for_no_segment_stay_linearizable() {
+    let mut taken_over = 0;
+    for seed in 1..=4 {
+        let plan = RunPlan { seed, simulated: minutes(1), mutant: None };
+        let mut world = World::with_direct_reads(seed, None, false);
+        let mut flags = "--direct-reads --early-attaches".to_owned();
+        world.attach_early();
+        if seed % 2 == 0 {
+            world.start_as_clone();
+            flags += " --clone";
+        }
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        taken_over += tally.attached - 1;
+    }
+    assert!(taken_over >= 4, "only {taken_over} take-overs");
+}
+
+#[test]
 fn no_volume_starves_or_loses_its_share() {
     for seed in 1..=6 {
         tidewater_sim::compete(seed, true)
