@@ -15,4 +15,5 @@ mod salvage;
 mod sick_disks;
 mod slow;
 mod slow_meta;
+mod starved;
 mod two_hosts;
