@@ -351,11 +351,13 @@ impl<P: Clone> Replica<P> {
         Some((s.epoch, s.token))
     }
 
-    /// Whether this replica can serve reads: it is the active primary and has a lease from every other
-    /// member.
+    /// Whether this replica can serve reads: it is the active primary, has a lease from every other
+    /// member, and is not recovering.
     pub fn answers_reads(&self, now: Time) -> bool {
         match &self.role {
-            Role::Serving(s) => s.is_active(self.log.commit) && s.has_lease(now),
+            Role::Serving(s) => {
+                s.is_active(self.log.commit) && s.has_lease(now) && !self.is_recovering()
+            }
             Role::Idle | Role::Following(_) | Role::Activating(_) => false,
         }
     }

@@ -77,7 +77,7 @@ impl World {
         let mut wrong = None;
         let mut logs: BTreeMap<SegmentId, BTreeMap<Sequence, (Position, ServerId)>> =
             BTreeMap::new();
-        for (id, copy) in self.copies() {
+        for (id, copy) in self.copies().filter(|(_, copy)| !self.is_abandoned(copy.id())) {
             let commit = copy.commit_point();
             let mut token = Token(0);
             let log = logs.entry(copy.segment()).or_default();

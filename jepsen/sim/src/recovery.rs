@@ -1,11 +1,14 @@
 //! Checks recoveries from one member: INV-FLOOR, and that the survivor has every acknowledged write (INV-ACK).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_meta::sim::Command;
 use tidewater_proto::{
     frame::Frame,
-    ids::{SegmentId, Sequence, ServerId},
+    ids::{ReplicaId, SegmentId, Sequence, ServerId},
     peer::Reply,
     record::SegmentRecord,
 };
@@ -21,6 +24,9 @@ pub(crate) struct Recoveries {
     /// The members that each recovering set has left out, unless they have since been learners.
     former: BTreeMap<SegmentId, Vec<ServerId>>,
     begun: u64,
+    returns: u64,
+    /// The replicas that may have entries which a return has abandoned.
+    abandoned: BTreeSet<ReplicaId>,
 }
 
 impl Recoveries {
@@ -45,6 +51,15 @@ impl World {
     /// How often a replica set has begun to recover from one member.
     pub fn recoveries(&self) -> u64 {
         self.recoveries.begun
+    }
+
+    /// How often a recovering replica set has returned to its former members.
+    pub fn returns(&self) -> u64 {
+        self.recoveries.returns
+    }
+
+    pub(crate) fn is_abandoned(&self, replica: ReplicaId) -> bool {
+        self.recoveries.abandoned.contains(&replica)
     }
 
     /// Whether `command` would recover from a server that has lost data without knowing it.
@@ -79,6 +94,17 @@ impl World {
             if after.is_recovering() && !before.is_recovering() {
                 self.recoveries.begun += 1;
                 self.check_survivor(&before, &after);
+            }
+            if after.recovery.is_discarded(before.primary) {
+                self.recoveries.returns += 1;
+                let outsiders =
+                    before.members.iter().chain(&before.learners).chain(&before.retired);
+                self.recoveries.abandoned.extend(outsiders.map(|member| member.replica));
+                self.recoveries.abandoned.extend(&before.recovery.followers);
+            }
+            let mut in_use = after.members.iter().chain(&after.learners);
+            if let Some(member) = in_use.find(|member| self.is_abandoned(member.replica)) {
+                self.fail(format!("INV-RETURN: the discarded {member:?} rejoins: {after:?}"));
             }
             if after.recovery.absent.iter().any(|absent| absent.diverged) {
                 self.fail(format!("INV-ACK: a recovery has lost committed entries: {after:?}"));

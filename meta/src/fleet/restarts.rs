@@ -42,6 +42,11 @@ impl Presence {
         self.served.is_some()
     }
 
+    /// Whether the server has sent a heartbeat after `time`.
+    pub(crate) fn has_reported_after(self, time: Millis) -> bool {
+        self.served > Some(time)
+    }
+
     /// Whether the server announced its stop less than [`STOP_WINDOW`] ago.
     pub(crate) fn began_to_stop(self, now: Millis) -> bool {
         self.leaving && is_within(self.served, STOP_WINDOW, now)

@@ -25,11 +25,16 @@ impl Command {
 }
 
 impl SimMeta {
-    /// The server from which a set would recover, if `command` begins a recovery.
+    /// The server from which a set would recover, if `command` reduces it to one member.
     pub fn survivor(&self, command: &Command) -> Option<ServerId> {
         let Entry::ChangeSet(args) = &command.0 else { return None };
-        let SetChange::Recover { keep } = args.change else { return None };
-        Some(self.state.segment(args.segment)?.member(keep)?.server)
+        let (SetChange::Recover { keep } | SetChange::Return { to: keep, with: None }) =
+            args.change
+        else {
+            return None;
+        };
+        let mut replicas = self.state.segment(args.segment)?.copies();
+        replicas.find(|member| member.replica == keep).map(|member| member.server)
     }
 
     /// Records the report that came with the server's latest heartbeat, and returns the servers that it must probe.

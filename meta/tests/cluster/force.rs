@@ -114,6 +114,10 @@ async fn a_recovering_set_is_forced_to_serve_from_its_survivor_and_from_no_other
         rpc::PlanForceRequest { first_volume: scene.volume, first_index: 1, ..of_server };
     assert_eq!(scene.plan(second_page).await.len(), 1);
 
+    // With a spare, the sets would return to s3 by themselves.
+    scene.servers[3].kill();
+    let of_spare = rpc::PlanForceRequest { lost_server: 4, ..Default::default() };
+    until("s4 to be down", async || scene.force.clone().plan_force(of_spare).await.ok()).await;
     let _returned = FakeServer::start_loaded(scene.client.clone(), 3, 203, 0.0).await;
     let refused = scene.keep(0, 3).await.expect_err("s1 is better");
     assert_eq!(refused.code(), Code::FailedPrecondition);

@@ -117,7 +117,10 @@ impl RepairCheck {
         let may_rejoin =
             |server| self.spares.iter().any(|spare| spare.server == server && !spare.low);
         largest_fit.is_some_and(|fit| fit >= bytes)
-            || record.former.iter().any(|m| may_rejoin(m.server))
+            || record
+                .former
+                .iter()
+                .any(|m| may_rejoin(m.server) && !record.recovery.is_discarded(m.replica))
     }
 
     pub(super) fn finish(self, findings: &mut Findings) {

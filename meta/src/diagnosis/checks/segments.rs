@@ -110,6 +110,17 @@ pub(crate) fn check_changed_segment(
                  replicas, unless `tidewater segment force --keep` first chooses one of them"
             )
         });
+    } else if record.is_provisional() && down.contains(&primary) {
+        add(Finding::SegmentInactive, &|| {
+            let intact =
+                record.former.iter().filter(|m| record.recovery.returnable.contains(&m.replica));
+            let intact: Vec<_> = intact.map(|former| former.server.to_string()).collect();
+            format!(
+                "{primary} went down while the set was recovering from it, but every acknowledged write is also \
+                 on {}; I/O resumes when {primary} is back, or when such a replica and a second server are up",
+                intact.join(" and ")
+            )
+        });
     } else if let Some(server) = record.awaited(|server| down.contains(&server)) {
         add(Finding::SegmentInactive, &|| {
             format!("{server} is down and holds a required replica; I/O is blocked")

@@ -3,6 +3,7 @@
 //!
 //! | condition | command |
 //! | --- | --- |
+//! | recovering set whose only member has failed | see [`returning`] |
 //! | members that cannot work together, too few live ones, or a primary that clients cannot reach | see [`connectivity`] |
 //! | dead or paused primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
 //! | live primary whose activation has stalled | `Handover` |
@@ -27,6 +28,7 @@ pub(crate) mod eviction;
 mod incoming;
 pub(super) mod learners;
 mod members;
+mod returning;
 pub(super) mod spares;
 pub(crate) mod write_room;
 
@@ -44,6 +46,7 @@ use self::{
     incoming::Incoming,
     learners::{LearnerHistory, LearnerPlanner},
     members::MemberPlanner,
+    returning::{Arrivals, Returning, Verdict},
     spares::SparePool,
 };
 use super::{COMMANDS_MAX, World};
@@ -61,6 +64,7 @@ const WITHOUT_SLOW_MIN: usize = 2;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Repair {
     activation: ActivationTimers,
+    arrivals: Arrivals,
     learners: LearnerHistory,
     incoming: Incoming,
     pub(super) evictions: Evictions,
@@ -77,6 +81,7 @@ impl Repair {
     fn begin_pass(&mut self) -> SegmentId {
         let examined: BTreeSet<_> = self.examined.drain(..).collect();
         self.activation.retain(&examined);
+        self.arrivals.retain(&examined);
         self.learners.prune(&examined);
         SegmentId::default()
     }
@@ -94,7 +99,7 @@ impl Repair {
         let evictions = &self.evictions;
         let spares = SparePool::new(world, evictions, probation, &mut self.incoming);
         let learners = LearnerPlanner::new(world, spares, &mut self.learners);
-        let mut round = Round { world, evictions, members, learners };
+        let mut round = Round { world, evictions, members, learners, arrivals: &mut self.arrivals };
         for (scanned, segment) in suspects(world, first).into_iter().enumerate() {
             if commands.len() >= COMMANDS_MAX || scanned == SCAN_MAX {
                 self.resume_at = Some(segment);
@@ -150,6 +155,7 @@ struct Round<'a> {
     evictions: &'a Evictions,
     members: MemberPlanner<'a>,
     learners: LearnerPlanner<'a>,
+    arrivals: &'a mut Arrivals,
 }
 
 impl Round<'_> {
@@ -165,12 +171,15 @@ impl Round<'_> {
         if self.world.began_to_stop(primary) {
             return Vec::new();
         }
-        let connectivity = Connectivity {
-            world: self.world,
-            members: &self.members,
-            spares: self.learners.spares(),
-            record,
-        };
+        let spares = self.learners.spares();
+        let returning = Returning { world: self.world, members: &self.members, spares, record };
+        match returning.plan(self.arrivals, stuck, questions) {
+            Verdict::Continue => {}
+            Verdict::Wait => return Vec::new(),
+            Verdict::Return(change) => return vec![change],
+        }
+        let connectivity =
+            Connectivity { world: self.world, members: &self.members, spares, record };
         if let Some(change) = connectivity.plan(questions) {
             return vec![change];
         }

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, fmt};
 use tidewater_proto::{
     ids::{ReplicaId, ServerId},
     record::{Durability, Member, SegmentRecord},
+    recovery::Absent,
     rpc::ForceAction,
 };
 
@@ -70,6 +71,7 @@ pub(super) enum Loss {
     CurrentMember,
     NothingWrittenSince,
     FormerMember,
+    Discarded,
     UnprovenMember,
     Unflushed,
     Damaged,
@@ -95,6 +97,9 @@ impl fmt::Display for Loss {
                 "the set has acknowledged no write since the kept replica left it"
             }
             Self::FormerMember => "the kept replica is a former member, and may lack later writes",
+            Self::Discarded => {
+                "the set has returned to its former members, and the kept replica lacks any write since then"
+            }
             Self::UnprovenMember => {
                 "the kept replica has not been compared with the others since a restart or a restore"
             }
@@ -179,6 +184,15 @@ impl Case<'_> {
         let kept = *copies.find(|copy| copy.server == server).ok_or_else(|| {
             Rejected::not_found(format!("segment {} has no replica on {server}", record.segment))
         })?;
+        if record.recovery.returnable.contains(&kept.replica)
+            && self.diverged().contains(&kept.replica)
+        {
+            // It has more than the survivor, which has acknowledged nothing.
+            return Ok(Decision {
+                step: Step::Force { keep: kept.replica },
+                loss: self.loss(kept, damaged),
+            });
+        }
         let diverged = self.diverged();
         let force = Step::Force { keep: kept.replica };
         if diverged.contains(&kept.replica) {
@@ -235,17 +249,24 @@ impl Case<'_> {
     fn loss(&self, kept: Member, damaged: bool) -> Loss {
         let record = self.record;
         let is_member = record.member(kept.replica).is_some();
-        // The leader learns of a restart only when the server registers, and records it only for members.
-        let is_known_to_run = is_member && self.servers.is_alive(kept.server);
+        let returnable = &record.recovery.returnable;
+        let is_returnable = returnable.contains(&kept.replica);
+        // The leader learns of a restart only when the server registers, and records it only for these replicas.
+        let is_known_to_run = (is_member || is_returnable) && self.servers.is_alive(kept.server);
+        // The returnable replicas were members together, so each has what any of them has committed.
+        let lacks_diverged =
+            self.diverged().iter().any(|other| !is_returnable || !returnable.contains(other));
         if damaged || is_member && self.is_lost {
             Loss::Damaged
         } else if record.is_forced() {
             Loss::ForcedEarlier
+        } else if record.recovery.is_discarded(kept.replica) {
+            Loss::Discarded
         } else if !is_member && !self.has_missed_nothing(kept.replica) {
             Loss::FormerMember
         } else if self.is_unproven(kept.replica) || is_member && !record.is_current(kept.replica) {
             Loss::UnprovenMember
-        } else if !self.diverged().is_empty() {
+        } else if lacks_diverged {
             Loss::WritesOfDiverged
         } else if record.durability == Durability::Flush && !is_known_to_run {
             Loss::Unflushed
@@ -258,11 +279,13 @@ impl Case<'_> {
 
     /// Whether the set has refused all writes since a recovery left out `replica`.
     fn has_missed_nothing(&self, replica: ReplicaId) -> bool {
-        // An absent replica can stem from an earlier recovery, after which the set served. Ending that recovery and
-        // beginning this one took two epochs.
-        let absent = self.record.recovery.absent(replica);
-        self.record.is_recovering()
-            && absent.is_some_and(|absent| self.record.epoch <= absent.epoch.next())
+        let recovery = &self.record.recovery;
+        // An absent replica is not returnable below feature level 6, or after a restart that may have lost writes. It
+        // can also stem from an earlier recovery, but ending that one and beginning this one took two epochs.
+        let is_just_absent =
+            |absent: &Absent| !absent.discarded && self.record.epoch <= absent.epoch.next();
+        recovery.returnable.contains(&replica)
+            || self.record.is_recovering() && recovery.absent(replica).is_some_and(is_just_absent)
     }
 
     fn is_unproven(&self, replica: ReplicaId) -> bool {

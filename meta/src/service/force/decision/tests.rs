@@ -1,7 +1,7 @@
 use tidewater_proto::{
     ids::{Epoch, Token},
     record::FORCED,
-    recovery::{Absent, Unproven},
+    recovery::Unproven,
 };
 
 use super::*;
@@ -177,4 +177,34 @@ fn a_healthy_set_either_retires_its_diverged_replica_or_goes_back_to_it() {
     assert_eq!(loss(&record, &[], 3), Loss::WritesSinceRecovery);
     assert!(decide(&record, &[3], 3).is_err(), "the healthy set would wait for s3");
     assert_eq!(loss(&record, &[2], 1), Loss::WritesOfDiverged);
+}
+
+#[test]
+fn a_returnable_replica_loses_nothing_after_its_comparison_and_in_later_epochs() {
+    let mut record = SegmentRecord { epoch: Epoch(9), ..recovering() };
+    record.recovery.absent.pop();
+    record.recovery.returnable = vec![ReplicaId(2)];
+    assert_eq!(best(&record, &[1]), Some(2));
+    assert_eq!(loss(&record, &[1], 2), Loss::NothingWrittenSince);
+    assert_eq!(loss(&record, &[1], 3), Loss::FormerMember);
+    let flushed = SegmentRecord { durability: Durability::Flush, ..record.clone() };
+    assert_eq!(loss(&flushed, &[1], 2), Loss::NothingWrittenSince);
+    assert_eq!(loss(&flushed, &[1, 2], 2), Loss::Unflushed);
+
+    let mut findings = Findings::default();
+    check_changed_segment(&mut findings, &record, Some("v"), &[ServerId(1)].into(), false);
+    let message = &findings.groups()[0].findings[0].message;
+    assert!(message.contains("every acknowledged write is also on s2;"), "{message}");
+
+    record.recovery.absent.push(Absent { diverged: true, ..absent(2, 4) });
+    assert_eq!(loss(&record, &[], 2), Loss::NothingWrittenSince);
+    assert_eq!(loss(&record, &[], 1), Loss::WritesOfDiverged);
+}
+
+#[test]
+fn a_discarded_replica_is_never_chosen_or_promised_to_have_every_write() {
+    let mut record = recovering();
+    record.recovery.absent = vec![Absent { discarded: true, ..absent(2, 4) }];
+    assert_eq!(best(&record, &[1]), None);
+    assert_eq!(loss(&record, &[1], 2), Loss::Discarded);
 }
