@@ -87,6 +87,7 @@ mod s3;
 mod scale;
 mod scene;
 mod scheduled_backups;
+mod second_failure;
 mod security;
 mod setup;
 mod shared_space;

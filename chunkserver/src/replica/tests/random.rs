@@ -60,6 +60,8 @@ enum Op {
     Lead { to: u8, leaves: bool },
     /// Raft lets the set recover from one member.
     Recover(u8),
+    /// Raft returns a recovering set to one or two of its former members.
+    Return { to: u8, alone: bool },
     /// Raft decides the pending proposals.
     Decide,
     /// Raft adds a removed replica as a learner.
@@ -108,6 +110,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         1 => (any::<u8>(), any::<bool>()).prop_map(|(to, leaves)| Op::Lead { to, leaves }),
         // A recovery stops all requests for many steps, so it is the rarest.
         1 => prop_oneof![1 => any::<u8>().prop_map(Op::Recover), 3 => Just(Op::Settle)],
+        1 => (any::<u8>(), any::<bool>()).prop_map(|(to, alone)| Op::Return { to, alone }),
         3 => Just(Op::Decide),
         2 => any::<u8>().prop_map(Op::Learn),
         4 => any::<u8>().prop_map(Op::Notify),
@@ -243,6 +246,7 @@ struct Run {
     /// Number of replies already processed.
     seen: usize,
     recoveries: usize,
+    returns: usize,
 }
 
 fn pick<T: Copy>(from: &[T], n: u8) -> Option<T> {
@@ -263,7 +267,7 @@ impl Run {
         world.run_for(timing().renew);
         world.holds_turns = true;
         let seen = world.replies.len();
-        Self { world, model: Model::default(), seen, recoveries: 0 }
+        Self { world, model: Model::default(), seen, recoveries: 0, returns: 0 }
     }
 
     fn running(&self) -> Vec<ReplicaId> {
@@ -430,7 +434,8 @@ impl Run {
             Op::Restart(id) => self.restart(pick(&ALL, id).expect("four")),
             Op::Lead { to, leaves } => self.lead(to, leaves),
             Op::Recover(keep) => self.recover(keep),
-            Op::Decide => self.world.decide_all(),
+            Op::Return { to, alone } => self.return_to(to, alone),
+            Op::Decide => self.decide(),
             Op::Attach => self.world.commit(|r| r.token = Token(r.token.0 + 1)),
             Op::Learn(id) => self.learn(pick(&ALL, id).expect("four")),
             Op::Notify(id) => {
@@ -494,9 +499,40 @@ impl Run {
         }
     }
 
+    fn return_to(&mut self, to: u8, alone: bool) {
+        let returnable = &self.world.record().recovery.returnable;
+        let Some(to) = pick(returnable, to) else { return };
+        let with = returnable.iter().copied().find(|&other| other != to && !alone);
+        let returning: Vec<_> = std::iter::once(to).chain(with).collect();
+        self.world.return_to(&returning);
+        self.returns += 1;
+    }
+
+    fn decide(&mut self) {
+        self.world.decide_all();
+        let record = self.world.record();
+        if !record.is_recovering() && self.world.serves(record.primary) == Some(record.epoch) {
+            self.replace_discarded();
+        }
+    }
+
+    /// Replaces each discarded replica with an empty one, which may become a learner.
+    fn replace_discarded(&mut self) {
+        for id in ALL {
+            if self.world.record().recovery.is_discarded(id) {
+                self.take_replies();
+                self.world.crash(id);
+                self.forget_requests(id);
+                self.world.commit(|r| r.former.retain(|former| former.replica != id));
+                self.world.add(id);
+            }
+        }
+    }
+
     fn learn(&mut self, id: ReplicaId) {
         let record = self.world.record();
-        if record.copies().any(|m| m.replica == id) {
+        let takes_part = record.members.iter().chain(&record.learners).any(|m| m.replica == id);
+        if takes_part || record.recovery.is_discarded(id) {
             return;
         }
         let learner = Member { replica: id, server: ServerId(id.0), fresh: false };
@@ -508,6 +544,11 @@ impl Run {
         self.world.holds_turns = false;
         for id in ALL {
             self.restart(id);
+        }
+        // A set that has returned to one member may need their servers to restore its floor.
+        if ALL.into_iter().any(|id| self.world.record().recovery.is_discarded(id)) {
+            self.world.configure_all();
+            self.replace_discarded();
         }
         for from in ALL {
             for to in ALL {
@@ -580,6 +621,7 @@ struct Tally {
     /// Completed attaches.
     fenced: u64,
     recoveries: usize,
+    returns: usize,
 }
 
 fn run(ops: &[Op]) -> Tally {
@@ -600,6 +642,7 @@ fn run(ops: &[Op]) -> Tally {
         fenced: run.world.fence.token.0,
         images: run.world.images(),
         recoveries: run.recoveries,
+        returns: run.returns,
     }
 }
 
@@ -618,13 +661,15 @@ fn clients_read_what_the_model_allows_through_every_random_history() {
         sum.images += one.images;
         sum.fenced += one.fenced;
         sum.recoveries += one.recoveries;
+        sum.returns += one.returns;
         Ok(())
     });
     result.unwrap_or_else(|failure| panic!("{failure}\n{runner}"));
-    let Tally { acked, reads, refused, epochs, images, fenced, recoveries } = sum.into_inner();
+    let Tally { acked, reads, refused, epochs, images, fenced, recoveries, returns } =
+        sum.into_inner();
     println!(
         "{acked} acknowledged, {reads} reads, {refused} refused, {epochs} epochs, {images} images, \
-         {fenced} attaches, {recoveries} recoveries"
+         {fenced} attaches, {recoveries} recoveries, {returns} returns"
     );
     let cases = CASES as usize;
     assert!(
@@ -637,4 +682,5 @@ fn clients_read_what_the_model_allows_through_every_random_history() {
     );
     assert!(fenced > u64::from(CASES), "nobody is fenced off");
     assert!(recoveries > cases / 5, "too few sets recover from one member");
+    assert!(returns > cases / 20, "too few sets return to their former members");
 }

@@ -134,6 +134,10 @@ impl std::hash::Hash for RecordHash {
         let r = &self.0;
         (r.revision, r.epoch, r.token, r.primary, r.primary_run).hash(state);
         (&r.members, &r.learners, &r.former, r.active, r.is_recovering()).hash(state);
+        (&r.recovery.returnable, &r.recovery.followers).hash(state);
+        for absent in &r.recovery.absent {
+            (absent.replica, absent.discarded).hash(state);
+        }
     }
 }
 
@@ -515,6 +519,7 @@ impl World {
         self.active.push((id, epoch, token));
         let record = &self.record.0;
         let current = (record.primary, record.epoch, record.token) == (id, epoch, token);
+        let token = record.confirmed_token(token);
         if current && token > self.fence.token {
             self.fence = Fence { token, upto: self.replica(id).commit_point() };
         }
@@ -615,19 +620,26 @@ impl World {
         let record = &mut self.record.change().0;
         record.revision = Revision(record.revision.0 + 1);
         change(record);
-        record.recovery.holds_requests &= record.members.len() < usize::from(record.floor);
+        record.former.retain(|m| !record.members.contains(m) && !record.learners.contains(m));
+        record.settle_recovery();
         let run = self.nodes[&record.primary].run;
         record.primary_run = run;
     }
 
-    /// Stores an activation in the record, if the current primary reported it. Returns whether it did.
-    pub(super) fn confirm_activation(&mut self, id: ReplicaId, epoch: Epoch, token: Token) -> bool {
+    /// Stores an activation in the record, if the current primary reported it. Returns the confirmed token.
+    pub(super) fn confirm_activation(
+        &mut self,
+        id: ReplicaId,
+        epoch: Epoch,
+        token: Token,
+    ) -> Option<Token> {
         let record = &mut self.record.change().0;
-        let is_current = record.primary == id && record.epoch == epoch;
-        if is_current {
-            record.active = record.active.max(Some((epoch, token)));
+        if record.primary != id || record.epoch != epoch {
+            return None;
         }
-        is_current
+        let token = record.confirmed_token(token);
+        record.active = record.active.max(Some((epoch, token)));
+        Some(token)
     }
 
     /// Commits a change of primary. The old primary leaves the set if `leaves` is true.
@@ -645,10 +657,25 @@ impl World {
     pub(super) fn recover(&mut self, keep: ReplicaId) {
         self.commit(|r| {
             r.epoch = r.epoch.next();
-            r.members.retain(|m| m.replica == keep);
+            let absent: Vec<_> = r.members.extract_if(.., |m| m.replica != keep).collect();
+            r.recovery.returnable = absent.iter().map(|m| m.replica).collect();
+            r.former.extend(absent);
             r.primary = keep;
             r.recovery.holds_requests = true;
         });
+    }
+
+    /// Commits a return to one or two returnable replicas, of which the first leads.
+    pub(super) fn return_to(&mut self, to: &[ReplicaId]) {
+        self.commit(|r| {
+            r.epoch = r.epoch.next();
+            r.return_to(to[0], to.get(1).copied()).expect("returnable");
+        });
+    }
+
+    /// The nodes whose logs must agree, which excludes those that a return has discarded.
+    pub(super) fn undiscarded(&self) -> impl Iterator<Item = (&ReplicaId, &Shared<Node>)> {
+        self.nodes.iter().filter(|(id, _)| !self.record().recovery.is_discarded(**id))
     }
 
     /// Accepts or rejects a proposal as the metadata state machine would.
@@ -669,6 +696,9 @@ impl World {
                     r.epoch = r.epoch.next();
                     r.members.retain(|m| m.replica != replica);
                     r.learners.retain(|m| m.replica != replica);
+                    // A return must still find it.
+                    r.former
+                        .extend(r.recovery.followers.contains(&replica).then(|| member(replica)));
                 });
             }
             SetChange::Promote { replica } => self.commit(|r| {
@@ -744,8 +774,7 @@ impl World {
     /// INV-EPOCH, INV-LOG, INV-ACK and INV-LIN in this state.
     pub(super) fn check(&self) {
         let serving: Vec<ReplicaId> = self
-            .nodes
-            .iter()
+            .undiscarded()
             .filter(|(_, n)| n.replica.as_ref().is_some_and(|r| self.may_serve_reads(r)))
             .map(|(&id, _)| id)
             .collect();
@@ -795,7 +824,7 @@ impl World {
     }
 
     fn check_logs_agree(&self) {
-        let running = || self.nodes.iter().filter_map(|(id, n)| Some((id, n.replica.as_ref()?)));
+        let running = || self.undiscarded().filter_map(|(id, n)| Some((id, n.replica.as_ref()?)));
         for (x, left) in running() {
             for (y, right) in running().filter(|(y, _)| *y > x) {
                 let upto = left.log.commit.min(right.log.commit);
@@ -817,7 +846,7 @@ impl World {
     }
 
     /// INV-ACK: every acknowledged write is durable on every member.
-    fn check_acked_is_everywhere(&self) {
+    pub(super) fn check_acked_is_everywhere(&self) {
         for member in &self.record.0.members {
             let disk = &self.nodes[&member.replica].disk;
             if self.nodes[&member.replica].disk.copying.is_some() {
@@ -833,7 +862,7 @@ impl World {
     /// INV-FENCE: once an exclusive attach has returned, nothing with an older token is applied.
     fn check_fence(&self) {
         let Fence { token, upto } = self.fence;
-        for (id, node) in &self.nodes {
+        for (id, node) in self.undiscarded() {
             let Some(replica) = &node.replica else { continue };
             let applied = |at: &Position| at.sequence <= replica.log.commit;
             for entry in replica.log.entries.above(upto).take_while(|e| applied(&e.position)) {

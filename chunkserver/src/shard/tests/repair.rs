@@ -259,3 +259,22 @@ fn a_repair_that_a_copy_and_an_overwrite_overtake_reports_no_loss() {
     assert_eq!(net.shard(1).local.counters.rotten_given_up.load(Relaxed), 0);
     assert_eq!(net.read(block), [8; BLOCK_BYTES as usize]);
 }
+
+#[test]
+fn a_discarded_replica_supplies_no_repair() {
+    let mut net = stored();
+    let block = extent(0, BLOCK_BYTES);
+    (1..=2).for_each(|server| net.corrupt(ServerId(server), block));
+    net.commit(|record| {
+        record.epoch = record.epoch.next();
+        let left = record.members.pop().expect("three members");
+        record.former.push(left);
+        record.recovery.followers.push(left.replica);
+        record.discard_followers();
+    });
+    net.run_for(Duration::from_secs(1));
+    assert_eq!(net.ask(Action::Read { extent: block }), Reply::Refused(Refusal::Corrupt));
+
+    net.commit(|record| record.recovery.absent.clear());
+    assert_eq!(net.read(block), [7; BLOCK_BYTES as usize], "a former member supplies the block");
+}

@@ -40,6 +40,7 @@ enum Step {
     Place { server: Index, index: u32 },
     Active { segment: Index },
     Change { segment: Index, replica: Index, kind: u8, stale: bool },
+    Return { segment: Index, to: Index, with: Option<Index> },
     Learn { segment: Index, former: Option<Index>, server: u64 },
     Retire { segment: Index, replica: Index },
     Deleted { segment: Index, server: u64 },
@@ -264,6 +265,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => any::<Index>().prop_map(|segment| Step::Active { segment }),
         12 => (any::<Index>(), any::<Index>(), 0_u8..9, prop::bool::weighted(0.1))
             .prop_map(|(segment, replica, kind, stale)| Step::Change { segment, replica, kind, stale }),
+        3 => any::<(Index, Index, Option<Index>)>().prop_map(|(segment, to, with)| Step::Return { segment, to, with }),
         6 => (any::<Index>(), any::<Option<Index>>(), server.clone())
             .prop_map(|(segment, former, server)| Step::Learn { segment, former, server }),
         2 => (any::<Index>(), any::<Index>()).prop_map(|(segment, replica)| Step::Retire { segment, replica }),
@@ -313,6 +315,20 @@ fn coding_change(record: &SegmentRecord, base: Index, kind: u8, server: u64) -> 
     }
 }
 
+/// A return of a recovering set, which may name replicas that are not returnable.
+fn return_command(
+    records: &[SegmentRecord],
+    segment: Index,
+    to: Index,
+    with: Option<Index>,
+) -> Option<Command> {
+    let recovering: Vec<_> = records.iter().filter(|record| record.is_recovering()).collect();
+    let record = *(!recovering.is_empty()).then(|| segment.get(&recovering))?;
+    let with = with.map(|with| any_replica(record, with));
+    let change = SetChange::Return { to: any_replica(record, to), with };
+    Some(Command::ChangeSet(ChangeSet::of(record, change, "", "")))
+}
+
 /// The command that `step` means in this state; none if there is nothing to choose from.
 fn resolve(state: &ClusterState, step: &Step) -> Option<Command> {
     let records = records(state);
@@ -357,6 +373,7 @@ fn resolve(state: &ClusterState, step: &Step) -> Option<Command> {
                 reason: String::new(),
             })
         }
+        Step::Return { segment, to, with } => return_command(&records, *segment, *to, *with)?,
         Step::Learn { segment, former, server } => {
             let record = pick(&records, *segment)?;
             let source = match former {
@@ -413,6 +430,15 @@ fn check_record(state: &ClusterState, record: &SegmentRecord) {
     for absent in &record.recovery.absent {
         assert!(record.former.iter().any(|former| former.replica == absent.replica), "{record:?}");
     }
+    for &replica in &record.recovery.returnable {
+        let is_former = record.former.iter().any(|former| former.replica == replica);
+        let is_touched =
+            record.recovery.followers.contains(&replica) || record.recovery.is_discarded(replica);
+        assert!(record.is_recovering() && is_former && !is_touched, "INV-RETURN: {record:?}");
+    }
+    let has_discarded = record.recovery.absent.iter().any(|absent| absent.discarded);
+    let is_below_floor = record.members.len() < usize::from(record.floor);
+    assert!(!has_discarded || record.is_recovering() == is_below_floor, "INV-RETURN: {record:?}");
     let distinct: BTreeSet<_> = holders.iter().map(|member| member.server).collect();
     assert_eq!(distinct.len(), holders.len(), "two copies on a server: {record:?}");
     for member in &holders {

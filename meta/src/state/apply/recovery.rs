@@ -178,6 +178,9 @@ fn compare(all: &mut Vec<Absent>, report: &LogReport) -> Option<(&'static str, S
 }
 
 #[cfg(test)]
+mod return_tests;
+
+#[cfg(test)]
 mod tests {
     use tidewater_proto::record::SetChange;
 

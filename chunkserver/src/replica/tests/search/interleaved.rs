@@ -53,6 +53,7 @@ pub(super) enum Step {
     HandOver,
     Attach,
     Recover(ReplicaId),
+    Return,
     AddLearner(ReplicaId),
     Migrate(Move),
 }
@@ -65,7 +66,7 @@ impl InterleavedHistory {
         if !scenario.members.contains(&C) {
             world.add(C);
         }
-        if !budget.migration.is_empty() {
+        if !budget.migration.is_empty() || budget.learner == Some(D) {
             world.add(D);
         }
         if budget.survivor.is_some() {
@@ -155,9 +156,11 @@ impl InterleavedHistory {
         if budget.attaches > 0 {
             steps.push(Step::Attach);
         }
-        match budget.survivor {
-            Some(survivor) => steps.push(Step::Recover(survivor)),
-            None => steps.extend(budget.learner.map(Step::AddLearner)),
+        if let Some(survivor) = budget.survivor {
+            steps.push(Step::Recover(survivor));
+        } else {
+            steps.extend(budget.learner.filter(|&id| self.may_learn(id)).map(Step::AddLearner));
+            steps.extend(self.may_return().then_some(Step::Return));
         }
         // Like the reconciler, wait for each activation and promotion. Only a rollback may interrupt a promotion.
         let record = self.world.record();
@@ -167,6 +170,34 @@ impl InterleavedHistory {
         {
             steps.push(Step::Migrate(next));
         }
+    }
+
+    fn may_learn(&self, id: ReplicaId) -> bool {
+        let record = self.world.record();
+        record.member(id).is_none()
+            && (!record.recovery.is_discarded(id) || self.has_bug(Bug::SurvivorRejoins))
+    }
+
+    fn may_return(&self) -> bool {
+        let record = self.world.record();
+        let is_returnable = |id| {
+            record.recovery.returnable.contains(id)
+                || self.has_bug(Bug::ReturnAfterPromotion) && !record.is_recovering()
+                || self.has_bug(Bug::ReturnToLearner) && record.is_recovering()
+        };
+        !self.budget.returns.is_empty() && self.budget.returns.iter().all(is_returnable)
+    }
+
+    fn commit_return(&mut self) {
+        let to = std::mem::take(&mut self.budget.returns);
+        if !self.has_bug(Bug::ReturnAfterPromotion) && !self.has_bug(Bug::ReturnToLearner) {
+            return self.world.return_to(to);
+        }
+        self.world.commit(|record| {
+            record.epoch = record.epoch.next();
+            record.recovery.returnable = to.to_vec();
+            record.return_to(to[0], to.get(1).copied()).expect("listed");
+        });
     }
 
     /// Returns a pending step that the scenario does not allow to be delayed.
@@ -253,6 +284,7 @@ impl InterleavedHistory {
                 self.budget.survivor = None;
                 self.world.recover(survivor);
             }
+            Step::Return => self.commit_return(),
             Step::AddLearner(id) => {
                 self.budget.learner = None;
                 self.reconfigure(Move::Add(id));
@@ -282,7 +314,8 @@ impl InterleavedHistory {
 
     fn notify(&mut self, id: ReplicaId) {
         let mut record = self.world.record().clone();
-        if self.has_bug(Bug::UnflaggedRecovery) {
+        let has_returned = record.recovery.absent.iter().any(|absent| absent.discarded);
+        if self.has_bug(Bug::UnflaggedRecovery) || self.has_bug(Bug::UnheldReturn) && has_returned {
             record.recovery.holds_requests = false;
         }
         self.world.step(id, Event::Configure(record));
@@ -323,8 +356,14 @@ impl InterleavedHistory {
     /// Passes a step's output to the observer and to meta, and then drops it, so that equivalent states hash alike.
     fn observe(&mut self) {
         for (id, epoch, token) in std::mem::take(&mut self.world.active) {
-            if self.scenario.meta_responds && self.world.confirm_activation(id, epoch, token) {
-                self.observer.attached(token);
+            if self.scenario.meta_responds
+                && let Some(confirmed) = self.world.confirm_activation(id, epoch, token)
+            {
+                self.observer.attached(if self.has_bug(Bug::SurvivorFences) {
+                    token
+                } else {
+                    confirmed
+                });
             }
         }
         if !self.scenario.meta_responds {

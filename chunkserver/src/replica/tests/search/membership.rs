@@ -26,7 +26,7 @@ const MIGRATED: &[Goal] = &[
     }),
 ];
 
-fn commits_in_current_epoch(state: &InterleavedHistory) -> bool {
+pub(super) fn commits_in_current_epoch(state: &InterleavedHistory) -> bool {
     state.world.acked.iter().any(|(_, at)| at.epoch == state.world.record().epoch)
 }
 

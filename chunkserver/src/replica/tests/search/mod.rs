@@ -7,7 +7,7 @@
 //! | `ordered` | histories with all faults at once, in which only one message is late |
 //! | `scenario`, `interleaved` | histories with few faults, in which messages, records and disk writes take any order |
 //! | `observer` | the invariants that depend on earlier steps of such a history |
-//! | `failover`, `membership`, `quiescence` | their scenarios |
+//! | `failover`, `membership`, `quiescence`, `returns` | their scenarios |
 //! | `planted` | deliberate bugs that the checks must find |
 
 mod failover;
@@ -17,6 +17,7 @@ mod observer;
 mod ordered;
 mod planted;
 mod quiescence;
+mod returns;
 mod scenario;
 mod walk;
 

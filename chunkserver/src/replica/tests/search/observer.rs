@@ -143,8 +143,8 @@ fn has_applied_all_acked(world: &World, id: ReplicaId) -> bool {
 
 /// INV-LOG: replicas commit identical entries, and apply the same writes in the same order, even if they crash later.
 fn check_applied_entries_agree(world: &World) {
-    for (x, left) in &world.nodes {
-        for (y, right) in world.nodes.range(..*x) {
+    for (x, left) in world.undiscarded() {
+        for (y, right) in world.undiscarded().take_while(|(y, _)| *y < x) {
             let mut writes = left.shelf.overlay().zip(right.shelf.overlay());
             assert!(
                 writes.all(|(a, b)| a == b),

@@ -26,6 +26,8 @@ pub(super) struct Budget {
     pub(super) attaches: u8,
     /// The member from which the set may recover.
     pub(super) survivor: Option<ReplicaId>,
+    /// The former members to which the set may return during that recovery. The first then leads.
+    pub(super) returns: &'static [ReplicaId],
     /// The replica that may become a learner, after the recovery if there is one.
     pub(super) learner: Option<ReplicaId>,
     pub(super) migration: &'static [Move],
@@ -48,6 +50,7 @@ pub(super) const ONE_WRITE: Budget = Budget {
     leaves: false,
     attaches: 0,
     survivor: None,
+    returns: &[],
     learner: None,
     migration: &[],
     crashes: 0,

@@ -1,6 +1,7 @@
 //! The leader's decisions while paths stay broken.
 
 mod model;
+mod returns;
 mod two_hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
