@@ -5,7 +5,10 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -23,11 +26,11 @@ use super::{
     device::host_time::{HostTime, RealTime},
     device::limits::Limits,
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_dead, is_there},
-    disk::{Disk, DiskError, RealDisk},
+    disk::{self, Disk, DiskError, RealDisk},
     executor::Execution,
     homes::Homes,
     host_space::HostSpace,
-    journal::Shape,
+    journal::{Shape, file_name},
     pieces::PieceSlots,
     pool::Pool,
     watchdog::Watched,
@@ -220,6 +223,18 @@ pub enum OpenError {
     Thread(#[source] io::Error),
 }
 
+impl OpenError {
+    /// Whether the store may open once its file systems have space.
+    pub fn lacks_space(&self) -> bool {
+        match self {
+            Self::Folder { source, .. } => disk::lacks_space(source),
+            Self::Device(DeviceOpenError::Disk(error)) | Self::Disk(error) => error.lacks_space(),
+            Self::Catalog(error) => error.lacks_space(),
+            _ => false,
+        }
+    }
+}
+
 /// The I/O backends of a store. Tests supply simulated ones.
 #[derive(Debug)]
 pub struct Backends {
@@ -259,6 +274,8 @@ pub struct Store {
     pub(crate) pool: Pool,
     pub(crate) watched: Watched,
     pub(crate) host: Arc<HostSpace>,
+    /// The cluster's feature level, or 0 until the meta leader has reported it.
+    feature_level: AtomicU32,
     /// Held for as long as the store is open.
     _lock: Option<File>,
 }
@@ -357,8 +374,18 @@ impl Store {
             piece_slots: PieceSlots::default(),
             watched,
             host,
+            feature_level: AtomicU32::new(0),
             _lock: lock,
         }))
+    }
+
+    /// Allows the formats that belong to the cluster's feature `level`.
+    pub fn set_feature_level(&self, level: u32) {
+        self.feature_level.store(level, Relaxed);
+    }
+
+    pub(super) fn feature_level(&self) -> u32 {
+        self.feature_level.load(Relaxed)
     }
 
     /// Devices, fastest tier first.
@@ -489,6 +516,11 @@ fn new_store_id() -> [u8; 16] {
 /// a repair before it can be read. Changes nothing.
 pub fn is_current_format(dir: &Path) -> bool {
     read_marker(dir).is_some_and(|marker| marker.version >= FORMAT_VERSION)
+}
+
+/// Whether every shard's journal exists, so that a server has been set up in the directory and may hold data.
+pub(crate) fn is_set_up(config: &StoreConfig) -> bool {
+    (0..config.shards).all(|shard| config.dir.join("journal").join(file_name(shard, 0)).exists())
 }
 
 /// Reads the marker of a data directory without changing it. Returns `None` if there is no readable marker.
@@ -643,7 +675,7 @@ fn open_devices(
             used: used.get(&id).unwrap_or(&none),
             time,
             execution,
-            has_siblings: config.devices.iter().filter(|other| other.tier == device.tier).count()
+            has_stand_in: config.devices.iter().filter(|other| other.tier >= device.tier).count()
                 > 1,
         };
         // The server starts despite a dead device only if that device holds no chunks and another device works.

@@ -1,10 +1,10 @@
 //! Follows the free space of the host's file systems, which other programs may take at any time.
 //!
 //! Capacity that a file system cannot provide does not count for admission. Writes that were admitted before the space
-//! disappeared use the [`Ballast`], and then wait in the journal.
+//! disappeared use the [`Ballast`], and then wait in the journal. On a copy-on-write file system, overwrites wait too.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt as _,
     path::Path,
@@ -16,9 +16,11 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::geometry::CHUNK_BYTES;
+use tidewater_proto::{file_system::CopyOnWrite, geometry::CHUNK_BYTES, rpc::LowFileSystem};
 
-use super::{Ballast, Store, StoreConfig};
+use super::{
+    Ballast, Store, StoreConfig, catalog::CatalogError, device::LOW_BYTES, full_disks::FullDisks,
+};
 
 /// New chunks leave this much of the data directory's file system to the catalog, plus 1/[`CATALOG_SHARE`] of the
 /// slot files for its compactions.
@@ -26,8 +28,8 @@ const CATALOG_BYTES: u64 = 64 << 20;
 const CATALOG_SHARE: u64 = 256;
 const PERIOD: Duration = Duration::from_millis(100);
 const PERIODS_PER_REFILL: u64 = 50;
-/// How long the catalog may report ENOSPC although there is space. RocksDB looks for space every 5 s.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the catalog may refuse writes although there is space, before it is reopened. RocksDB looks for space every 5 s.
+const REOPEN_AFTER: Duration = Duration::from_secs(7);
 
 /// The default is for simulated disks: each device has a file system of its own, and there is no ballast.
 #[derive(Debug, Default)]
@@ -36,7 +38,12 @@ pub(crate) struct HostSpace {
     catalog_file_system: Option<u64>,
     /// By device name.
     file_systems: BTreeMap<String, u64>,
+    /// The devices on copy-on-write file systems, and "journal" if the data directory is on one.
+    copy_on_write: BTreeSet<String>,
     shortfall: AtomicU64,
+    /// The free space of the data directory's file system at the last measurement.
+    journal_free_bytes: AtomicU64,
+    pub(crate) full: FullDisks,
     /// Whether [`watch`](Self::watch) runs. Start-up and shutdown must not wait for space.
     is_watched: AtomicBool,
 }
@@ -45,7 +52,10 @@ impl HostSpace {
     pub(super) fn new(config: &StoreConfig) -> Arc<Self> {
         let of = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
         let devices = config.devices.iter();
+        let disks = devices.clone().map(|d| (&*d.name, &d.path)).chain([("journal", &config.dir)]);
+        let copy_on_write = disks.filter(|(_, path)| CopyOnWrite::of(path).is_some());
         Arc::new(Self {
+            copy_on_write: copy_on_write.map(|(name, _)| name.to_owned()).collect(),
             ballast: Some(Ballast::of(&config.dir)),
             catalog_file_system: of(&config.dir),
             file_systems: devices.filter_map(|d| Some((d.name.clone(), of(&d.path)?))).collect(),
@@ -58,7 +68,28 @@ impl HostSpace {
         self.shortfall.load(Relaxed)
     }
 
+    pub(crate) fn is_copy_on_write(&self, disk: &str) -> bool {
+        self.copy_on_write.contains(disk)
+    }
+
+    /// The file systems that may soon be unable to take the server's writes.
+    pub(crate) fn low_file_systems(&self, store: &Store) -> Vec<LowFileSystem> {
+        let devices = store.in_service().filter_map(|device| {
+            Some((device.name(), device.host_shortage(self.is_copy_on_write(device.name()))?))
+        });
+        let journal = Some(("journal", self.journal_free_bytes.load(Relaxed)));
+        let journal =
+            journal.filter(|&(name, free)| self.is_copy_on_write(name) && free < LOW_BYTES);
+        let low =
+            |(name, free_bytes): (&str, u64)| LowFileSystem { device: name.to_owned(), free_bytes };
+        devices.chain(journal).map(low).collect()
+    }
+
     pub(super) fn measure(&self, store: &Store) {
+        if self.is_copy_on_write("journal") {
+            let free = self.ballast.as_ref().and_then(Ballast::free_bytes);
+            self.journal_free_bytes.store(free.unwrap_or(u64::MAX), Relaxed);
+        }
         let stored: u64 = store.in_service().map(|d| u64::from(d.used_slots())).sum();
         let for_catalog = CATALOG_BYTES / CHUNK_BYTES + stored / CATALOG_SHARE;
         // The free slots of each file system that the catalog or an earlier device counts on.
@@ -89,7 +120,7 @@ impl HostSpace {
             {
                 tracing::debug!(%error, "cannot allocate the ballast file");
             }
-            if store.is_host_full() {
+            if store.is_host_full() || !self.full.names().is_empty() {
                 ballast.release_for_slots();
             }
             self.measure(store);
@@ -98,20 +129,31 @@ impl HostSpace {
         self.is_watched.store(false, Relaxed);
     }
 
-    /// Repeats a catalog write for as long as its result `lacks_space`.
-    pub(super) fn retry<T>(&self, write: impl Fn() -> T, lacks_space: impl Fn(&T) -> bool) -> T {
+    /// Repeats a catalog write for as long as it lacks space. RocksDB recovers by itself only from ENOSPC, and not from an
+    /// exceeded quota, so a lasting refusal leads to a call of `reopen`.
+    pub(super) fn retry(
+        &self,
+        write: impl Fn() -> Result<(), CatalogError>,
+        reopen: impl Fn() -> Result<(), CatalogError>,
+    ) -> Result<(), CatalogError> {
+        let lacks_space = |result: &Result<(), CatalogError>| {
+            result.as_ref().is_err_and(CatalogError::lacks_space)
+        };
         let mut result = write();
         let Some(ballast) = self.ballast.as_ref().filter(|_| lacks_space(&result)) else {
             return result;
         };
-        tracing::warn!("no space left on the file system; catalog writes wait");
         let mut with_space = Duration::ZERO;
         ballast.release();
-        while lacks_space(&result) && with_space < RECOVERY_TIMEOUT && self.is_watched.load(Relaxed)
-        {
+        while lacks_space(&result) && self.is_watched.load(Relaxed) {
+            self.full.note("catalog");
             thread::sleep(PERIOD);
             with_space = if ballast.is_needed() { Duration::ZERO } else { with_space + PERIOD };
             result = write();
+            if lacks_space(&result) && with_space >= REOPEN_AFTER {
+                with_space = Duration::ZERO;
+                result = reopen().and_then(|()| write());
+            }
         }
         result
     }

@@ -12,7 +12,8 @@
 //! | `placement` | chooses devices for new slots and sizes their reserves |
 //! | `homes` | each replica's device in each tier |
 //! | `pool` | each shard's claim on the devices |
-//! | `host_space`, `ballast` | the free space of the host's file systems, and a reserve file that shrinks when they are full |
+//! | `host_space`, `ballast` | the free space of the host's file systems, and reserve files that shrink when they are full |
+//! | `full_disks` | the disks on which writes wait for space |
 //! | `read` | verified slot reads and the read cache |
 //! | `pieces` | clean copies of small parts of slow chunks, on flash |
 //! | [`catalog`] | chunk locations, block checksums and replica state |
@@ -37,6 +38,7 @@ mod engine;
 pub(crate) mod executor;
 mod extent_slots;
 mod fields;
+mod full_disks;
 mod homes;
 mod host_space;
 pub(crate) mod identity;
@@ -59,6 +61,7 @@ pub use destage::{Fault, Freeze, RepairOutcome, spare_chunks};
 pub(crate) use device::Totals;
 pub use device::host_time::{HostTime, RealTime};
 pub use device::{Device, DeviceError, Tier, limits, slots};
+pub(crate) use directory::is_set_up;
 pub use directory::{
     Backends, CACHE_BYTES, DeviceConfig, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
     OpenError, READ_THREADS, Store, StoreConfig, is_current_format,

@@ -1,4 +1,4 @@
-//! Finds the disks of a store that hang or keep failing, pauses them, and returns those that work again to service.
+//! Finds the disks of a store that hang, keep failing or are full, pauses them, and returns those that work again to service.
 
 use std::{
     sync::{
@@ -139,6 +139,8 @@ impl Watchdog {
         if may_isolate {
             self.isolate(&mut found[2..]);
         }
+        // A full device is not paused, because it still serves reads.
+        self.report_full(&mut found, elapsed);
         let limit = Duration::from_millis(watched.pause_limit_ms.load(Relaxed));
         let devices = self.store.devices().iter().zip(&mut self.devices);
         let paused = devices.filter_map(|(device, watch)| watch.time_pause(device, elapsed, limit));
@@ -156,25 +158,37 @@ impl Watchdog {
         !known.is_empty()
     }
 
+    /// Replaces the findings for the disks on which writes wait for space.
+    fn report_full(&self, found: &mut [(&str, Option<String>)], elapsed: Duration) {
+        let config = &self.store.config;
+        self.store.host.full.advance(elapsed);
+        let full = self.store.host.full.names();
+        for (name, reason) in found.iter_mut().filter(|(name, _)| full.iter().any(|f| f == name)) {
+            let device = config.devices.iter().find(|device| device.name == *name);
+            let path = device.map_or(&config.dir, |device| &device.path).display();
+            *reason = Some(format!("the file system of {path} is full, so writes wait"));
+        }
+    }
+
     fn has_stalled_device(&self) -> bool {
         let devices = self.store.devices().iter().zip(&self.devices);
-        let devices = devices.filter(|(device, _)| device.is_isolated() && device.is_in_service());
+        let devices = devices.filter(|(device, _)| device.is_in_service());
         let (stalled, sound): (Vec<_>, Vec<_>) = devices.partition(|(_, watch)| {
             watch.reads.stalled().max(watch.writes.stalled()) >= DEVICE_STALL
         });
-        stalled
-            .iter()
-            .any(|(device, _)| sound.iter().any(|(other, _)| other.tier() == device.tier()))
+        stalled.iter().any(|(device, _)| {
+            device.is_isolated() && sound.iter().any(|(other, _)| other.tier() >= device.tier())
+        })
     }
 
-    /// Pauses each sick device whose tier has a healthy device. A pause affects only that device's replicas, whereas
-    /// reporting a sick disk removes all of the server's replicas from their replica sets. `found` has the finding for each
-    /// device.
+    /// Pauses each sick device if its tier or a slower one has a healthy device. A pause affects only that device's
+    /// replicas, whereas reporting a sick disk removes all of the server's replicas from their replica sets. `found` has the
+    /// finding for each device.
     fn isolate(&self, found: &mut [(&str, Option<String>)]) {
         let devices = self.store.devices();
         for (index, (device, watch)) in devices.iter().zip(&self.devices).enumerate() {
             let is_sound = |(other, (_, reason)): (&Device, &(_, Option<_>))| {
-                other.tier() == device.tier() && other.is_in_service() && reason.is_none()
+                other.tier() >= device.tier() && other.is_in_service() && reason.is_none()
             };
             // A few bad blocks are no reason to stop using the rest.
             if device.is_isolated()

@@ -345,6 +345,39 @@ fn a_chunkserver_on_a_full_disk_refuses_new_data_restarts_and_recovers() {
 }
 
 #[test]
+fn a_chunkserver_starts_without_free_inodes_and_waits_once_it_has_no_ballast() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    let (mut scene, disk) = on_small_disk();
+    let ballast = scene.cluster.directory().join(ONLY.to_string()).join("ballast-inodes");
+    let mut nbd = scene.nbd();
+    nbd.write(0, &[7; 4096], false).expect("written");
+    let mut check = || {
+        let mut data = [0; 4096];
+        nbd.read(0, &mut data).expect("readable");
+        assert!(data == [7; 4096]);
+    };
+    let last = || fs::metadata(ballast.join("47")).map_err(|error| error.to_string());
+    wait_until("the ballast of inodes", IO_LIMIT, last).expect("created");
+    scene.cluster.kill(ONLY).expect("killed");
+    disk.use_up_inodes();
+    scene.cluster.restart(ONLY).expect("it starts without free inodes");
+    check();
+
+    scene.cluster.kill(ONLY).expect("killed");
+    fs::remove_dir_all(&ballast).expect("removed");
+    disk.use_up_inodes();
+    scene.cluster.launch(ONLY).expect("launched");
+    let waits = |cluster: &Cluster| log_has(cluster, "the start waits for space");
+    scene.cluster.await_condition("the wait", HEAL_LIMIT, waits).expect("the server runs");
+    disk.free_inodes();
+    scene.cluster.await_up(ONLY).expect("it starts by itself");
+    check();
+    scene.cluster.kill_all().expect("killed");
+}
+
+#[test]
 fn a_catalog_without_any_space_serves_reads_and_recovers() {
     if !SmallDisk::can_be_had() {
         return;

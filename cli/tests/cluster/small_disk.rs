@@ -57,6 +57,18 @@ impl SmallDisk {
         run("sync", &["-f", text(&self.point)]);
     }
 
+    /// Consumes all free inodes with empty files, which [`free_inodes`](Self::free_inodes) removes.
+    pub(crate) fn use_up_inodes(&self) {
+        let directory = self.point.join("empty-files");
+        fs::create_dir_all(&directory).expect("created");
+        let refused = (0..u32::MAX).find_map(|n| File::create(directory.join(n.to_string())).err());
+        assert_eq!(refused.map(|error| error.kind()), Some(std::io::ErrorKind::StorageFull));
+    }
+
+    pub(crate) fn free_inodes(&self) {
+        fs::remove_dir_all(self.point.join("empty-files")).expect("removed");
+    }
+
     /// Frees `bytes` by shrinking the filler file.
     pub(crate) fn leave(&self, bytes: u64) {
         let filler = File::options().write(true).open(self.filler()).expect("there");

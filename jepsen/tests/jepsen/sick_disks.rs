@@ -10,6 +10,7 @@ use tidewater_proto::erasure::Scheme;
 const MIB: usize = 1 << 20;
 const CHUNKS: usize = 8;
 const EIO: Effect = Effect::Fail(5);
+const ENOSPC: Effect = Effect::Fail(28);
 const LIMIT: Duration = Duration::from_mins(2);
 /// A repair delay that no test reaches.
 const NEVER: Duration = Duration::from_hours(1);
@@ -17,7 +18,7 @@ const NEVER: Duration = Duration::from_hours(1);
 /// One filled volume on servers whose first device is a faulty disk. The field order is the required drop order.
 struct Scene {
     disk: blocking::Disk<Volume>,
-    _client: blocking::Cluster,
+    client: blocking::Cluster,
     cluster: Cluster,
     disks: Vec<FaultyDisk>,
     volume: u64,
@@ -85,8 +86,7 @@ impl Scene {
         let client = blocking::Cluster::connect(cluster.endpoints()).expect("connected");
         let disk = client.open("v", Open::exclusive().io_timeout(LIMIT)).expect("open");
         let model = vec![0; CHUNKS * MIB];
-        let mut scene =
-            Self { disk, _client: client, cluster, disks, volume, model, _directory: directory };
+        let mut scene = Self { disk, client, cluster, disks, volume, model, _directory: directory };
         scene.write(0, MIB, 1);
         scene.await_healthy();
         scene.cluster.destage().expect("destaged");
@@ -369,4 +369,60 @@ fn a_disk_that_hangs_under_large_writes_stops_only_its_own_replicas() {
     stops_only_its_own_replicas(NEVER, &[Access::Write, Access::Sync], Effect::Hang, |scene| {
         scene.write(0, MIB, 2);
     });
+}
+
+#[test]
+fn the_only_flash_is_given_up_when_it_hangs() {
+    let hdd = DeviceSpec { tier: rpc::Tier::Hdd, ..second() };
+    let devices = vec![DeviceSpec::default(), hdd];
+    let Some(mut scene) = Scene::with_devices((3, 3), 1, devices, Duration::from_secs(2)) else {
+        return;
+    };
+    let primary = scene.cluster.busiest(scene.volume).expect("answered").expect("a primary");
+    let Daemon::Chunkserver(index) = primary else { panic!("{primary}") };
+    let id = scene.cluster.server_run(primary).expect("up").server;
+    for access in [Access::Read, Access::Write, Access::Sync] {
+        scene.disks[index].add(rule(access, Effect::Hang));
+    }
+    scene.check();
+    scene.write(0, 4_096, 2);
+    scene.request_destage();
+    scene.await_count(&format!("DEVICE_FAILED s{id}/d0"), 1);
+    scene.cluster.await_full_redundancy(scene.volume, LIMIT).expect("rebuilt on the hard disk");
+    scene.check();
+}
+
+#[test]
+fn a_last_replica_on_a_failed_device_does_not_block_its_server() {
+    let Some(mut scene) = Scene::start(1, 1, rpc::Tier::Nvme) else { return };
+    // This log is too large for the journal to re-append.
+    scene.write(0, MIB, 2);
+    scene.write(512, 8_192, 3);
+    scene.break_all(Access::Write);
+    scene.request_destage();
+    scene.await_count("DEVICE_FAILED", 1);
+    scene.cluster.create_volume("other", MIB as u64, 1, rpc::Durability::Sync).expect("created");
+    let other = scene.client.open("other", Open::exclusive().io_timeout(LIMIT)).expect("open");
+    // Writes to a hard disk go through the journal, and these exceed its size.
+    for byte in 0..48 {
+        other.write_at(0, vec![byte; MIB]).expect("written");
+    }
+    drop(other);
+    scene.cluster.kill(Daemon::Chunkserver(0)).expect("killed");
+    scene.disks[0].heal();
+    scene.cluster.restart(Daemon::Chunkserver(0)).expect("restarted");
+    scene.check();
+}
+
+#[test]
+fn a_device_without_space_for_overwrites_serves_reads_and_resumes() {
+    let Some(mut scene) = Scene::with_devices((1, 1), 1, vec![DeviceSpec::default()], NEVER) else {
+        return;
+    };
+    scene.disks[0].add(rule(Access::Write, ENOSPC));
+    scene.write(0, MIB / 2, 2);
+    scene.request_destage();
+    scene.await_count("FILE_SYSTEM_FULL", 1);
+    scene.check();
+    scene.heal_and_check();
 }

@@ -56,15 +56,28 @@ pub enum CatalogError {
     Simulated,
 }
 
+impl CatalogError {
+    /// Whether the operation may succeed once the file system has space.
+    pub fn lacks_space(&self) -> bool {
+        match self {
+            Self::Rocks { source, .. } => is_no_space(source),
+            Self::Folder { source, .. } => super::disk::lacks_space(source),
+            Self::Row(_) | Self::Simulated => false,
+        }
+    }
+}
+
 /// Returns the message suffix for an ENOSPC error, worded like `DiskError::Full` so that one log search finds
 /// both.
 fn no_space_suffix(error: &rocksdb::Error) -> &'static str {
     if is_no_space(error) { ": no space left on the file system" } else { "" }
 }
 
-/// The RocksDB binding has no error kind for ENOSPC, so this matches the error text.
+/// The RocksDB binding has no error kind for ENOSPC or EDQUOT, so this matches the error text.
 fn is_no_space(error: &rocksdb::Error) -> bool {
-    error.as_ref().starts_with("IO error: No space left on device")
+    let text = error.as_ref();
+    text.starts_with("IO error: No space left on device")
+        || text.to_lowercase().ends_with("quota exceeded")
 }
 
 /// An ordered map with atomic, durable batches.

@@ -5,9 +5,11 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        Arc, RwLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
+    thread,
+    time::Duration,
 };
 
 use rocksdb::{
@@ -19,8 +21,7 @@ use tidewater_proto::rocks_log;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Batch, Catalog, CatalogError, EachRow, is_no_space, rows::CHUNK_PREFIX,
-    salvage::sync_directory_of,
+    Batch, Catalog, CatalogError, EachRow, rows::CHUNK_PREFIX, salvage::sync_directory_of,
 };
 use crate::store::{Execution, host_space::HostSpace};
 
@@ -93,7 +94,10 @@ impl Tuning {
 /// Rows in one RocksDB database.
 #[derive(Debug)]
 pub struct RocksCatalog {
-    db: DB,
+    /// `None` once a [reopening](Self::reopen) has failed. Each operation takes a reference, because scans nest look-ups.
+    db: RwLock<Option<Arc<DB>>>,
+    /// `db` is read-only until the file system has space for a writable one.
+    is_stand_in: AtomicBool,
     path: PathBuf,
     host: Arc<HostSpace>,
     is_writable: bool,
@@ -103,7 +107,49 @@ pub struct RocksCatalog {
 
 impl RocksCatalog {
     fn new(db: DB, path: PathBuf, tuning: Tuning) -> Self {
-        Self { db, path, host: Arc::default(), is_writable: true, tuning, chunk_lookups: 0.into() }
+        Self {
+            db: RwLock::new(Some(Arc::new(db))),
+            is_stand_in: AtomicBool::new(false),
+            path,
+            host: Arc::default(),
+            is_writable: true,
+            tuning,
+            chunk_lookups: 0.into(),
+        }
+    }
+
+    pub(super) fn db(&self) -> Result<Arc<DB>, CatalogError> {
+        let db = self.db.read().expect("lock is not poisoned").clone();
+        db.ok_or_else(|| self.unusable(io::Error::other("the database could not be reopened")))
+    }
+
+    fn unusable(&self, source: io::Error) -> CatalogError {
+        CatalogError::Folder { path: self.path.clone(), source }
+    }
+
+    /// Replaces a database that has stopped taking writes. If the file system has no space for that, a read-only database
+    /// serves the reads until the next call.
+    fn reopen(&self) -> Result<(), CatalogError> {
+        let mut db = loop {
+            let db = self.db.write().expect("lock is not poisoned");
+            if db.as_ref().is_none_or(|db| Arc::strong_count(db) == 1) {
+                break db;
+            }
+            drop(db);
+            thread::sleep(Duration::from_millis(1));
+        };
+        // The old database holds the directory's lock, so it is closed first.
+        *db = None;
+        let options = self.tuning.options();
+        let opened = DB::open(&options, &self.path).map_err(|e| self.failed(e));
+        let lacks_space = opened.as_ref().is_err_and(CatalogError::lacks_space);
+        self.is_stand_in.store(lacks_space, Relaxed);
+        *db = Some(Arc::new(if lacks_space {
+            DB::open_for_read_only(&options, &self.path, false).map_err(|e| self.failed(e))?
+        } else {
+            opened?
+        }));
+        Ok(())
     }
 
     /// Opens the database in `path`, creating it if necessary.
@@ -146,6 +192,7 @@ impl RocksCatalog {
         // Several threads may ingest different key ranges.
         let path = self.path.with_extension(format!("{:x}", xxh3_64(first)));
         let options = Tuning::SMALL.options();
+        let db = self.db()?;
         let ingest = || {
             let mut table = SstFileWriter::create(&options);
             table.open(&path)?;
@@ -153,7 +200,7 @@ impl RocksCatalog {
             table.finish()?;
             let mut moving = IngestExternalFileOptions::default();
             moving.set_move_files(true);
-            self.db.ingest_external_file_opts(&moving, vec![&path])
+            db.ingest_external_file_opts(&moving, vec![&path])
         };
         ingest().map_err(|e| self.failed(e))
     }
@@ -166,10 +213,10 @@ impl RocksCatalog {
     /// Compacts a small catalog so that no tables overlap. Each restart adds a small table with a wide key
     /// range, and corruption there would block iteration over the other tables too.
     pub(super) fn merge(&self) -> Result<(), CatalogError> {
-        let tables = self.db.live_files().map_err(|e| self.failed(e))?;
+        let tables = self.db()?.live_files().map_err(|e| self.failed(e))?;
         let is_small = tables.iter().map(|table| table.size).sum::<usize>() <= MERGED_BYTES_MAX;
         if is_small && tables.len() > 1 && tables.iter().any(|table| table.level == 0) {
-            self.db.compact_range(None::<&[u8]>, None::<&[u8]>);
+            self.db()?.compact_range(None::<&[u8]>, None::<&[u8]>);
         }
         Ok(())
     }
@@ -189,7 +236,8 @@ impl RocksCatalog {
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
         }
-        let mut rows = self.db.raw_iterator_opt(options);
+        let db = self.db()?;
+        let mut rows = db.raw_iterator_opt(options);
         rows.seek(start);
         while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(prefix)) {
             each(key, value)?;
@@ -205,7 +253,7 @@ impl RocksCatalog {
         each: impl Fn(&mut T, &[u8]) + Sync,
     ) -> Result<Vec<T>, CatalogError> {
         // Ranges with equally many tables have roughly equally many rows.
-        let tables = self.db.live_files().map_err(|e| self.failed(e))?;
+        let tables = self.db()?.live_files().map_err(|e| self.failed(e))?;
         let keys = tables.iter().filter_map(|table| table.start_key.as_deref());
         let mut keys: Vec<_> = keys.filter(|key| key.starts_with(prefix)).chain([prefix]).collect();
         keys.sort_unstable();
@@ -224,11 +272,6 @@ impl RocksCatalog {
         scanned.into_iter().collect()
     }
 
-    /// Returns a raw iterator that does not fill the cache, for salvage.
-    pub(super) fn rows(&self) -> DBRawIterator<'_> {
-        self.db.raw_iterator_opt(uncached())
-    }
-
     /// The file that marks the catalog as suspect. A corrupt database may accept no writes, so it is not a row.
     fn suspect_file(&self) -> PathBuf {
         self.path.with_extension("suspect")
@@ -245,6 +288,11 @@ impl RocksCatalog {
     }
 }
 
+/// Returns a raw iterator that does not fill the cache, for salvage.
+pub(super) fn all_rows(db: &DB) -> DBRawIterator<'_> {
+    db.raw_iterator_opt(uncached())
+}
+
 fn uncached() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -257,10 +305,10 @@ impl Catalog for RocksCatalog {
             let count = self.chunk_lookups.fetch_add(1, Relaxed);
             let is_early = count < self.tuning.cache_bytes / CACHE_BYTES_PER_EARLY_FILL;
             if !is_early && !count.is_multiple_of(FILL_INTERVAL) {
-                return self.db.get_opt(key, &uncached()).map_err(|e| self.failed(e));
+                return self.db()?.get_opt(key, &uncached()).map_err(|e| self.failed(e));
             }
         }
-        self.db.get(key).map_err(|e| self.failed(e))
+        self.db()?.get(key).map_err(|e| self.failed(e))
     }
 
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
@@ -268,7 +316,8 @@ impl Catalog for RocksCatalog {
     }
 
     fn needs_audit(&self) -> bool {
-        let bytes: usize = self.db.live_files().iter().flatten().map(|table| table.size).sum();
+        let Ok(db) = self.db() else { return true };
+        let bytes: usize = db.live_files().iter().flatten().map(|table| table.size).sum();
         bytes <= MERGED_BYTES_MAX || self.suspect_file().try_exists().unwrap_or(true)
     }
 
@@ -283,13 +332,17 @@ impl Catalog for RocksCatalog {
             }
             Ok(())
         };
-        update().map_err(|source| CatalogError::Folder { path: self.path.clone(), source })
+        update().map_err(|source| self.unusable(source))
     }
 
     fn write(&self, batch: Batch) -> Result<(), CatalogError> {
         let mut durable = WriteOptions::default();
         durable.set_sync(true);
         let write = || {
+            let db = self.db()?;
+            if self.is_stand_in.load(Relaxed) {
+                return Err(self.unusable(io::ErrorKind::StorageFull.into()));
+            }
             let mut rows = WriteBatch::default();
             for (key, value) in &batch {
                 match value {
@@ -297,17 +350,40 @@ impl Catalog for RocksCatalog {
                     None => rows.delete(key),
                 }
             }
-            self.db.write_opt(rows, &durable)
+            db.write_opt(rows, &durable).map_err(|e| self.failed(e))
         };
         // After ENOSPC, RocksDB serves reads and refuses writes until it has flushed its memtables and replaced its log.
-        let written = self.host.retry(write, |result| result.as_ref().is_err_and(is_no_space));
-        written.map_err(|e| self.failed(e))
+        self.host.retry(write, || self.reopen())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_catalog_that_has_no_space_to_reopen_serves_reads_until_it_has() -> Result<(), CatalogError>
+    {
+        let dir = tempfile::tempdir().expect("a directory");
+        let catalog = RocksCatalog::open(dir.path())?;
+        let put = |key: &[u8]| catalog.write(vec![(key.to_vec(), Some(b"1".to_vec()))]);
+        put(b"a")?;
+        // Opening a database writes the name of its new manifest to such a file.
+        let links: Vec<_> = (1..100).map(|n| dir.path().join(format!("{n:06}.dbtmp"))).collect();
+        for link in &links {
+            std::os::unix::fs::symlink("/dev/full", link).expect("linked");
+        }
+        catalog.reopen()?;
+        assert!(put(b"b").is_err_and(|error| error.lacks_space()));
+        assert_eq!((catalog.get(b"a")?, catalog.get(b"b")?), (Some(b"1".to_vec()), None));
+        for link in &links {
+            fs::remove_file(link).ok();
+        }
+        catalog.reopen()?;
+        put(b"b")?;
+        assert!(catalog.get(b"a")?.is_some() && catalog.get(b"b")?.is_some());
+        Ok(())
+    }
 
     #[test]
     fn a_concurrent_scan_visits_each_row_once() -> Result<(), CatalogError> {
@@ -336,7 +412,8 @@ mod tests {
         for (key, row) in rows {
             assert_eq!(catalog.get(&key)?, Some(row));
         }
-        let used = catalog.db.property_int_value("rocksdb.block-cache-usage").expect("a property");
+        let used =
+            catalog.db()?.property_int_value("rocksdb.block-cache-usage").expect("a property");
         assert!(used.is_some_and(|bytes| (1 << 20..2 << 20).contains(&bytes)), "{used:?}");
         Ok(())
     }

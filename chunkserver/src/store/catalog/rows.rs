@@ -22,6 +22,7 @@
 //! with u64 first batch of the journal that applies to the replica, u32 ranges of chunks whose rows are lost, and for each u32
 //! first, u32 last. Rows of version 3 continue those of version 2 with the [coded map](CodedMap::encode), which is not empty.
 //! Rows of version 4 have a u32 length and the [inherited map](InheritedMap::encode) before the coded map, which may be empty.
+//! A row of version 5, from feature level 6, has the u64 last sequence of an evicted log, and then a row of an earlier version.
 //!
 //! A chunk row: u8 version, u8 has slot, u16 device, u32 slot, u32 references to the slot, 4 bytes 0,
 //! u64 last change, u64 owner, 32 bytes content hash (zeroes: none), 32 bytes bitmap of the blocks
@@ -60,6 +61,8 @@ const ROW_VERSION_DAMAGED: u8 = 2;
 const ROW_VERSION_CODED: u8 = 3;
 /// Version of a replica row that has an inherited map.
 const ROW_VERSION_INHERITED: u8 = 4;
+/// Version of a replica row that names an evicted log.
+const ROW_VERSION_EVICTED: u8 = 5;
 /// Bytes of a chunk's row before the checksums.
 const CHUNK_HEAD_BYTES: usize = 64 + CHUNK_BLOCKS / 8;
 
@@ -132,6 +135,9 @@ pub struct ReplicaRow {
     /// First journal batch that applies to this replica. Records and damage in earlier batches are
     /// superseded.
     pub since: u64,
+    /// The last entry of the log that was moved out of the journal's batches before `since`. It has no meaning once the
+    /// checkpoint has reached it.
+    pub evicted: Sequence,
     /// Applied operations, epoch history and coded map as of `base`.
     pub applied: Past,
 }
@@ -341,7 +347,20 @@ impl ReplicaRow {
         let applied = Past::default();
         let lacks = Vec::new();
         let since = 0;
-        Self { segment, promised, base, commit, copying, lost, left, lacks, since, applied }
+        let evicted = Sequence(0);
+        Self {
+            segment,
+            promised,
+            base,
+            commit,
+            copying,
+            lost,
+            left,
+            lacks,
+            since,
+            evicted,
+            applied,
+        }
     }
 
     /// The row of a fragment. No journal batch applies to it, so journal damage leaves it intact.
@@ -352,6 +371,11 @@ impl ReplicaRow {
     /// Sequence up to which the slots are complete, even after an interrupted transfer or journal damage.
     pub fn whole_upto(&self) -> Sequence {
         self.copying.map_or(self.base.sequence, |have| have.min(self.base.sequence))
+    }
+
+    /// The last entry of the replica's evicted log, if recovery needs that log.
+    pub fn evicted_upto(&self) -> Option<Sequence> {
+        (self.evicted > self.base.sequence).then_some(self.evicted)
     }
 
     /// Marks the replica as entirely lost. Returns `None` if it already was.
@@ -386,7 +410,12 @@ impl ReplicaRow {
         } else {
             ROW_VERSION
         };
-        let mut out = vec![version, copying, u8::from(self.lost), epochs.len() as u8];
+        let mut out = Vec::new();
+        if let Some(last) = self.evicted_upto() {
+            out.put_u8(ROW_VERSION_EVICTED);
+            out.put_u64_le(last.0);
+        }
+        out.extend([version, copying, u8::from(self.lost), epochs.len() as u8]);
         out.put_u32_le(self.segment.index);
         let (epoch, token) = self.promised;
         let base = self.base;
@@ -435,6 +464,11 @@ impl ReplicaRow {
 }
 
 fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
+    let mut evicted = Sequence(0);
+    if fields.0.first() == Some(&ROW_VERSION_EVICTED) {
+        fields.u8()?;
+        evicted = Sequence(fields.u64()?);
+    }
     let [version @ ROW_VERSION..=ROW_VERSION_INHERITED, copying, lost, epochs] = fields.array()?
     else {
         return None;
@@ -460,8 +494,19 @@ fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
         _ => coded.is_empty() != (version == ROW_VERSION_CODED),
     };
     let applied = Past { sessions, epochs, coded, inherited };
-    let row =
-        ReplicaRow { segment, promised, base, commit, copying, lost, left, lacks, since, applied };
+    let row = ReplicaRow {
+        segment,
+        promised,
+        base,
+        commit,
+        copying,
+        lost,
+        left,
+        lacks,
+        since,
+        evicted,
+        applied,
+    };
     fits_version.then_some(row)
 }
 
@@ -648,6 +693,7 @@ mod tests {
             left: None,
             lacks: Vec::new(),
             since: 0,
+            evicted: Sequence(0),
             applied,
         }
     }
@@ -656,6 +702,15 @@ mod tests {
         let copying = None;
         let left = Some(Sequence(8));
         ReplicaRow { copying, left, lacks: vec![(3, u32::MAX)], since: 6, ..replica() }
+    }
+
+    #[test]
+    fn a_row_names_its_evicted_log_until_the_checkpoint_covers_it() {
+        let row = ReplicaRow { evicted: Sequence(10), ..damaged_replica() };
+        let expected = [&[5, 10, 0, 0, 0, 0, 0, 0, 0][..], &damaged_replica().encode()].concat();
+        assert_eq!(row.encode(), expected);
+        assert_eq!(ReplicaRow::decode(&expected).as_ref(), Ok(&row));
+        assert_eq!(ReplicaRow { evicted: Sequence(9), ..row }.encode(), damaged_replica().encode());
     }
 
     fn chunk() -> ChunkRow {

@@ -16,11 +16,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rocksdb::{DBRawIterator, ErrorKind};
+use rocksdb::{DB, DBRawIterator, ErrorKind};
 use tidewater_proto::ids::ReplicaId;
 
 use super::{
     Batch, Catalog, CatalogError, RocksCatalog, Tuning,
+    rocks::all_rows,
     rows::{self, ReplicaRow},
 };
 
@@ -111,7 +112,8 @@ pub(super) fn sync_directory_of(path: &Path) -> io::Result<()> {
 
 /// Copies all readable rows and returns the replicas marked as lost.
 fn copy(from: &RocksCatalog, to: &RocksCatalog) -> Result<Vec<ReplicaId>, CatalogError> {
-    let mut rows = from.rows();
+    let db = from.db()?;
+    let mut rows = all_rows(&db);
     let mut gaps = Vec::new();
     let mut lost = Vec::new();
     let mut batch = Batch::new();
@@ -128,7 +130,7 @@ fn copy(from: &RocksCatalog, to: &RocksCatalog) -> Result<Vec<ReplicaId>, Catalo
             rows.next();
         }
         let Err(error) = rows.status() else { break };
-        rows = behind_damage(from, last.as_deref()).map_err(|error| from.failed(error))?;
+        rows = behind_damage(&db, last.as_deref()).map_err(|error| from.failed(error))?;
         let gap = Gap { after: last.clone(), before: rows.key().map(<[u8]>::to_vec) };
         if gap.concerns_all() {
             return Err(from.failed(error));
@@ -205,7 +207,7 @@ impl Gap {
 /// Returns an iterator at the first readable row after the corruption that follows `last`. Seeks fail
 /// throughout the corrupt range, so its end is found by exponential and then binary search.
 fn behind_damage<'a>(
-    from: &'a RocksCatalog,
+    from: &'a DB,
     last: Option<&[u8]>,
 ) -> Result<DBRawIterator<'a>, rocksdb::Error> {
     let mut bad = last.map_or(0, place);
@@ -233,8 +235,8 @@ fn behind_damage<'a>(
 }
 
 /// Seeks with a new iterator, because a failed one may keep failing on intact data.
-fn rows_from(from: &RocksCatalog, place: u128) -> Result<DBRawIterator<'_>, rocksdb::Error> {
-    let mut rows = from.rows();
+fn rows_from(from: &DB, place: u128) -> Result<DBRawIterator<'_>, rocksdb::Error> {
+    let mut rows = all_rows(from);
     rows.seek(place.to_be_bytes());
     rows.status().map(|()| rows)
 }

@@ -40,7 +40,10 @@ pub(in crate::store) fn read_best_effort(
                 }
                 Err(error @ DeviceError::Unreadable { .. }) => {
                     // If the device is gone, the sync takes it out of service.
-                    device.sync()?;
+                    match device.sync() {
+                        Ok(()) | Err(DeviceError::Full { .. }) => {}
+                        failed => return failed,
+                    }
                     if !device.is_readable() {
                         return Err(error);
                     }

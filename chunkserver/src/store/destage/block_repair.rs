@@ -69,7 +69,7 @@ impl BlockRepair {
         let mut outcome = RepairOutcome::default();
         let Some(place) = row.place else { return Ok((outcome, Vec::new())) };
         let device = store.named_device(place.device)?;
-        let _writing = device.begin_writes()?;
+        let writing = device.begin_writes()?;
         let same = same && row.references == 1;
         let mut sums_changed = false;
         let mut unreadable = None;
@@ -103,7 +103,7 @@ impl BlockRepair {
             outcome.right += 1;
         }
         if outcome.right > 0 {
-            device.sync()?;
+            device.sync_writes(&writing)?;
         }
         if let Some((slot, offset)) = unreadable {
             device.read_back(slot, offset);

@@ -34,12 +34,12 @@ pub(super) struct Outage {
     known: (u64, BTreeSet<u16>),
     /// The reported replicas that have been neither abandoned nor reloaded.
     pub(super) held: BTreeSet<ReplicaId>,
-    /// The next job needs a device that is paused, or fails every read.
+    /// The next job needs a device that is paused, fails every read, or is on a full file system.
     pub(super) is_waiting: bool,
 }
 
 impl Destager {
-    /// Prepares to retry a job after a device has left service or was unreadable. Returns `fault` for other errors or
+    /// Prepares to retry a job after a device has left service, or was unreadable or full. Returns `fault` for other errors or
     /// if all devices have failed.
     pub(super) fn recover_from(&mut self, fault: Fault) -> Result<Report, Fault> {
         let may_pass = match fault {
@@ -52,6 +52,10 @@ impl Destager {
                 self.has_paused_device()
             }
             Fault::Device(DeviceError::Unreadable { .. }) => true,
+            Fault::Device(DeviceError::Full { ref device }) => {
+                self.store.host.full.note(device);
+                true
+            }
             _ => false,
         };
         self.outage.is_waiting = may_pass;
@@ -139,7 +143,7 @@ impl Destager {
     }
 
     /// The row of a replica, even if it is held or lost.
-    fn any_row(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
+    pub(super) fn any_row(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
         // A malformed row was abandoned when the store was opened.
         let row = self.store.catalog.get(&replica_key(replica))?;
         Ok(row.and_then(|row| ReplicaRow::decode(&row).ok()))

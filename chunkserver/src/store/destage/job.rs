@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use tidewater_proto::{
-    entry::Payload,
+    entry::{Entry, Payload},
     ids::{Epoch, Position, ReplicaId, Sequence, Token},
     peer::Past,
 };
@@ -104,6 +104,8 @@ pub(crate) enum Job {
     Hold,
     /// Durably mark these held replicas as lacking their logs.
     Rewind(Vec<ReplicaId>),
+    /// Store a held replica's log outside the journal.
+    Evict(Eviction),
     /// Read the checkpoint of a held replica, whose devices have returned.
     Reload(ReplicaId),
     /// Durably mark these replicas, which were reported as `Lost`.
@@ -116,6 +118,17 @@ pub(crate) enum Job {
         promised: (Epoch, Token),
         last: Position,
     },
+}
+
+/// The log of a held replica, which is to leave the journal.
+#[derive(Debug)]
+pub(crate) struct Eviction {
+    pub(crate) replica: ReplicaId,
+    /// All entries above the checkpoint.
+    pub(crate) entries: Vec<Entry<Payload>>,
+    pub(crate) commit: Sequence,
+    /// A journal batch that follows all of the replica's records.
+    pub(crate) since: u64,
 }
 
 /// Data that a client read fetched from mixed slots, to be rewritten to the chunk's own slot.
@@ -211,10 +224,15 @@ pub(crate) enum Report {
     Released(u64),
     /// These replicas have chunks on a device that is out of service. Later jobs skip them.
     Lost(Vec<(ReplicaId, ChunkCounts)>),
+    /// The answer to `Evict`. If `is_stored`, recovery no longer needs the replica's records in the journal.
+    Evicted {
+        replica: ReplicaId,
+        is_stored: bool,
+    },
     /// The answer to `Reload`: the checkpoint of a held replica, or `None` if the replica must stay held.
     Reloaded(ReplicaId, Option<Box<Checkpoint>>),
     Written,
-    /// The next job found no free slot, or an unreadable device. No job runs until `Resume`.
+    /// The next job found no free slot, an unreadable device or a full file system. No job runs until `Resume`.
     Starved,
     Failed(Fault),
 }

@@ -14,6 +14,7 @@ mod block_repair;
 mod chunk;
 mod compaction;
 mod device_failure;
+mod eviction;
 mod job;
 mod mixed;
 mod moves;
@@ -48,7 +49,7 @@ pub use block_repair::RepairOutcome;
 use chunk::Pending;
 use device_failure::Outage;
 pub(crate) use device_failure::{Checkpoint, ChunkCounts};
-pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report, Round};
+pub(crate) use job::{Changed, End, Eviction, Fragmented, Job, Put, Report, Round};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
 pub(crate) use moves::{Buffer, Move, Mover, Progress, Staged, Staging};
@@ -92,6 +93,7 @@ pub(crate) struct Destager {
     is_cramped: bool,
     shortage: Shortage,
     outage: Outage,
+    may_have_evicted_logs: bool,
     broken: bool,
 }
 
@@ -146,14 +148,17 @@ impl Worker for Destager {
         let job = self.jobs.pop_front()?;
         let interim = match self.make_room(&job).transpose() {
             Some(interim) => interim,
-            None => match self.run(&job) {
-                Ok(report) => {
-                    self.is_cramped = false;
-                    self.shortage = Shortage::default();
-                    return Some(report);
+            None => {
+                match self.run(&job).and_then(|done| self.remove_evicted_logs(&job).map(|()| done))
+                {
+                    Ok(report) => {
+                        self.is_cramped = false;
+                        self.shortage = Shortage::default();
+                        return Some(report);
+                    }
+                    fault => fault,
                 }
-                fault => fault,
-            },
+            }
         };
         let interim = match interim {
             Err(Fault::Device(DeviceError::NoSpace(none))) => self.make_any_room(none),
@@ -186,6 +191,7 @@ impl Destager {
             is_cramped: false,
             shortage: Shortage::default(),
             outage: Outage::default(),
+            may_have_evicted_logs: true,
             broken: false,
         }
     }
@@ -235,6 +241,7 @@ impl Destager {
             Job::Abandon(replicas) => self.abandon(replicas),
             Job::Hold => self.hold_replicas(),
             Job::Rewind(replicas) => self.rewind(replicas),
+            Job::Evict(eviction) => self.evict(eviction),
             Job::Reload(replica) => self.reload(*replica),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;

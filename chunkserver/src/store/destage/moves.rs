@@ -251,9 +251,11 @@ impl Mover {
         let store = &*self.store;
         let device = store.named_device(resolved.target)?;
         let _holding = store.staging.hold();
-        let _writing = device.begin_writes()?;
+        let writing = device.begin_writes()?;
         let slot = device.allocate()?;
-        let written = device.write_background(slot, offset, &[data]).and_then(|()| device.sync());
+        let written = device
+            .write_background(slot, offset, &[data])
+            .and_then(|()| device.sync_writes(&writing));
         written.inspect_err(|_| device.release(slot))?;
         let place = Place { device: device.id, slot };
         Ok(Report::Staged(store.staging.list(resolved.request, place, resolved.row)))

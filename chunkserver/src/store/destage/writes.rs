@@ -1,7 +1,7 @@
 //! Gathers a destage job's slot writes, and issues them in an order and at a size that suit the device.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map::Entry},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -13,7 +13,7 @@ use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
     catalog::rows::Place,
-    device::{Device, DeviceError, InFlight, Tier},
+    device::{Device, DeviceError, Tier, Writing},
     directory::Store,
 };
 
@@ -44,7 +44,7 @@ pub(super) struct Writes<'a> {
     /// Has an entry for each device that needs a sync.
     devices: BTreeMap<u16, Gathered>,
     /// The devices to which writes have been issued since the last sync.
-    unsynced: BTreeMap<u16, InFlight>,
+    unsynced: BTreeMap<u16, Writing>,
     /// Size of the gathered writes.
     bytes: usize,
     /// Write at background priority.
@@ -101,12 +101,12 @@ impl<'a> Writes<'a> {
 
     /// Issues the gathered writes once they have reached [`GATHER_BYTES`].
     pub(super) fn flush_if_full(&mut self) -> Result<(), DeviceError> {
-        if self.bytes >= GATHER_BYTES { self.flush(|_| Ok(())) } else { Ok(()) }
+        if self.bytes >= GATHER_BYTES { self.flush(|_, _| Ok(())) } else { Ok(()) }
     }
 
     /// Issues the gathered writes, and makes all writes durable.
     pub(super) fn sync(&mut self) -> Result<(), DeviceError> {
-        self.flush(Device::sync)?;
+        self.flush(Device::sync_writes)?;
         self.devices.clear();
         self.unsynced.clear();
         Ok(())
@@ -118,19 +118,24 @@ impl<'a> Writes<'a> {
     }
 
     /// Issues the gathered writes in disk order and then calls `finish`, on all devices at once.
-    fn flush(&mut self, finish: fn(&Device) -> Result<(), DeviceError>) -> Result<(), DeviceError> {
+    fn flush(
+        &mut self,
+        finish: fn(&Device, &Writing) -> Result<(), DeviceError>,
+    ) -> Result<(), DeviceError> {
         self.bytes = 0;
         let mut all = Vec::new();
         for (&id, gathered) in &mut self.devices {
             gathered.chunks.sort_by_key(|(slot, offset, _)| (*slot, *offset));
             let device = self.store.named_device(id)?;
-            self.unsynced.insert(id, device.begin_writes()?);
+            if let Entry::Vacant(first) = self.unsynced.entry(id) {
+                first.insert(device.begin_writes()?);
+            }
             all.push((device, std::mem::take(gathered)));
         }
         let results = self.store.execution.concurrently(&all, |(device, gathered)| {
             self.issue(device, &gathered.chunks)?;
             self.issue_mixed(device, &gathered.mixing)?;
-            finish(device)
+            finish(device, &self.unsynced[&device.id])
         });
         results.into_iter().collect()
     }

@@ -8,7 +8,7 @@ use std::sync::{
 use tidewater_proto::aligned::{ALIGN_BYTES, AlignedBuf};
 
 use super::Device;
-use crate::store::{deadline::Operations, promptness::Promptness};
+use crate::store::{deadline::Operations, disk::DiskError, promptness::Promptness};
 
 /// Consecutive failures of a read that rule out a sporadic error.
 pub(super) const TRIES: usize = 8;
@@ -74,8 +74,11 @@ impl Device {
         // These calls wait for a hung disk, so that only one test at a time is stuck on it.
         let read = || self.file.read_at(0, &mut AlignedBuf::stale(ALIGN_BYTES));
         let write = || {
-            self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES))?;
-            self.file.sync()
+            match self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES)) {
+                // A full file system must not keep the device from serving reads again.
+                Ok(()) | Err(DiskError::Full { .. }) => self.file.sync(),
+                failed => failed,
+            }
         };
         let is_readable = (0..TRIES).any(|_| read().is_ok());
         let is_writable = write().inspect_err(|error| self.service.write_failed(error)).is_ok();

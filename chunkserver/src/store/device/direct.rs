@@ -1,4 +1,4 @@
-//! The journal writer's writes to slots. All replicas of a shard wait for the journal, so a device that has siblings
+//! The journal writer's writes to slots. All replicas of a shard wait for the journal, so a device that has a stand-in
 //! gets only a short time for them.
 
 use std::{
@@ -21,8 +21,8 @@ impl Device {
     /// [overdue](Self::has_overdue_writes) or were never started.
     pub(crate) fn write_direct(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<bool, DeviceError> {
         if !self.is_isolated {
-            let _writing = self.begin_writes()?;
-            return self.write(parts).and_then(|()| self.sync()).map(|()| true);
+            let writing = self.begin_writes()?;
+            return self.write(parts).and_then(|()| self.sync_writes(&writing)).map(|()| true);
         }
         if self.has_overdue_writes() {
             return Ok(false);
@@ -32,14 +32,16 @@ impl Device {
         self.enter(0, 0)?;
         let watched = Arc::clone(&self.condition.writes);
         let service = Arc::clone(&self.service);
+        let syncs = Arc::clone(&self.syncs);
         let result = self.start(move |file| {
+            let refusals = syncs.refusals();
             // The kernel reports a failed sync only once, so the device must fail even if no caller is waiting.
-            let synced = write(file).and_then(|()| watched.run(|| file.sync()));
+            let synced = write(file).and_then(|()| watched.run(|| syncs.sync(file, refusals)));
             synced.inspect_err(|error| service.write_failed(error))
         });
         let result = result.map_err(|error| self.out_of_service(error))?;
         match result.recv_timeout(DIRECT_WAIT) {
-            Ok(synced) => synced.map(|()| true).map_err(|error| self.out_of_service(error)),
+            Ok(synced) => synced.map(|()| true).map_err(|error| self.write_error(error)),
             Err(RecvTimeoutError::Disconnected) => Ok(false),
             Err(RecvTimeoutError::Timeout) => {
                 self.overdue.lock().expect("lock is not poisoned").push(result);

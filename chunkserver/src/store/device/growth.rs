@@ -11,7 +11,7 @@ use tidewater_proto::geometry::CHUNK_BYTES;
 use super::{Device, DeviceError, DiskError, NoSpace, reclaim::bytes};
 
 /// A file system is low on space with less free than this, or than 1/[`LOW_SHARE`] of the slot file.
-const LOW_BYTES: u64 = 256 << 20;
+pub(in crate::store) const LOW_BYTES: u64 = 256 << 20;
 const LOW_SHARE: u64 = 16;
 /// The longest time for which the shard's thread waits for the file to grow.
 const GROWTH_WAIT: Duration = Duration::from_millis(100);
@@ -114,13 +114,14 @@ impl Device {
         Some(slots.capacity().saturating_sub(slots.backed()).into())
     }
 
-    /// The file system's free bytes, if they are few and will run out before the device reaches its capacity.
-    pub(crate) fn host_shortage(&self) -> Option<u64> {
+    /// The file system's free bytes, if they are few and will run out before the device reaches its capacity. On a
+    /// copy-on-write file system, even a device at its capacity needs free space.
+    pub(crate) fn host_shortage(&self, is_copy_on_write: bool) -> Option<u64> {
         // The slots are counted last, so that concurrent growth cannot raise a false alarm.
         let free = self.low_host_bytes()?;
         let slots = self.slots();
         let missing = u64::from(slots.capacity().saturating_sub(slots.backed())) * CHUNK_BYTES;
-        (free < missing).then_some(free)
+        (free < missing || is_copy_on_write && free < LOW_BYTES).then_some(free)
     }
 
     /// The file system's free bytes, if it is low on space.

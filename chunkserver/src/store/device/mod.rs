@@ -17,6 +17,7 @@ mod service;
 mod sharing;
 mod slot_file;
 pub mod slots;
+mod syncs;
 #[cfg(test)]
 mod tests;
 
@@ -56,17 +57,20 @@ pub(crate) use busy_time::Totals;
 use condition::Condition;
 pub(crate) use dead::is_dead;
 use growth::Growth;
+pub(super) use growth::LOW_BYTES;
 use host_time::HostTime;
 use io_threads::IoThreads;
 use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
-use service::Service;
-pub(crate) use service::{InFlight, ServiceState};
+pub(crate) use service::ServiceState;
+use service::{InFlight, Service};
 use sharing::SharedScheduler;
 pub(crate) use slot_file::SlotFile;
 use slot_file::check_header;
 use slots::{NoSpace, Slots};
+use syncs::Syncs;
+pub(crate) use syncs::Writing;
 pub(crate) use tidewater_proto::locations::slot_offset;
 
 /// How fast a device is, fastest first.
@@ -98,6 +102,13 @@ pub enum DeviceError {
     /// No free slot; nothing was changed.
     #[error(transparent)]
     NoSpace(#[from] NoSpace),
+    /// The file system has refused a write or a sync for lack of space. The device stays in service, and the caller must
+    /// repeat all its writes since its last successful sync.
+    #[error("device {device}: no space left on the file system")]
+    Full {
+        /// Name of the device.
+        device: String,
+    },
     /// A read failed. Other locations on the device may still be readable.
     #[error("read from device {device} failed")]
     Unreadable {
@@ -156,6 +167,7 @@ pub struct Device {
     piece_slots: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<Option<Growth>>,
+    syncs: Arc<Syncs>,
     threads: IoThreads,
     /// Whether every system call runs on `threads`, so that the server can continue without the device if it hangs.
     is_isolated: bool,
@@ -199,8 +211,8 @@ pub(crate) struct DeviceSpec<'a> {
     pub(crate) used: &'a BTreeSet<u32>,
     pub(crate) time: &'a Arc<dyn HostTime>,
     pub(crate) execution: Execution,
-    /// Whether the tier has other devices.
-    pub(crate) has_siblings: bool,
+    /// Whether another device, of the same tier or a slower one, could take over if this one hangs.
+    pub(crate) has_stand_in: bool,
 }
 
 impl Device {
@@ -234,8 +246,9 @@ impl Device {
             mixed: AtomicU32::new(0),
             piece_slots: AtomicU32::new(0),
             growing: Mutex::default(),
+            syncs: Arc::default(),
             threads: IoThreads::new(spec.execution),
-            is_isolated: spec.has_siblings && spec.execution == Execution::Threads,
+            is_isolated: spec.has_stand_in && spec.execution == Execution::Threads,
             overdue: Mutex::default(),
             scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
@@ -393,10 +406,11 @@ impl Device {
         self.service.state() == ServiceState::InService
     }
 
-    /// Returns a guard that the caller must hold from a write until its sync, so that the sync fails if the device has left
-    /// service in between. The kernel reports a lost write only to the first sync.
-    pub(crate) fn begin_writes(&self) -> Result<InFlight, DeviceError> {
-        self.service.admit().map_err(|error| self.out_of_service(error))
+    /// Returns a guard that the caller must hold from a write until [its sync](Self::sync_writes), so that the sync fails if
+    /// another has failed in between. The kernel reports a lost write only to the first sync.
+    pub(crate) fn begin_writes(&self) -> Result<Writing, DeviceError> {
+        let in_flight = self.service.admit().map_err(|error| self.out_of_service(error))?;
+        Ok(Writing { _in_flight: in_flight, refusals: self.syncs.refusals() })
     }
 
     /// The slot file's descriptor for `io_uring` reads. `None` if the device is rate-limited or out of service.
@@ -580,21 +594,39 @@ impl Device {
         })
     }
 
-    /// Makes all that was written durable.
+    /// Syncs the slot file on behalf of no writer.
     pub(crate) fn sync(&self) -> Result<(), DeviceError> {
-        let _busy = self.busy.begin();
-        self.enter(0, 0)?;
-        self.condition.writes.run(|| self.call_write(|file| file.sync()))
+        self.sync_since(self.syncs.refusals())
     }
 
-    /// Runs an operation whose error fails the device, even if the caller has stopped waiting.
+    /// Makes the writes since the start of `writing` durable.
+    pub(crate) fn sync_writes(&self, writing: &Writing) -> Result<(), DeviceError> {
+        self.sync_since(writing.refusals)
+    }
+
+    fn sync_since(&self, refusals: u64) -> Result<(), DeviceError> {
+        let _busy = self.busy.begin();
+        self.enter(0, 0)?;
+        let syncs = Arc::clone(&self.syncs);
+        self.condition.writes.run(|| self.call_write(move |file| syncs.sync(file, refusals)))
+    }
+
+    /// Runs an operation whose error fails the device, even if the caller has stopped waiting. Lack of space does not.
     fn call_write(
         &self,
         operation: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError> + Send + 'static,
     ) -> Result<(), DeviceError> {
         let service = Arc::clone(&self.service);
         self.call(move |file| operation(file).inspect_err(|error| service.write_failed(error)))
-            .map_err(|error| self.out_of_service(error))
+            .map_err(|error| self.write_error(error))
+    }
+
+    fn write_error(&self, error: DiskError) -> DeviceError {
+        if error.lacks_space() {
+            DeviceError::Full { device: self.name.clone() }
+        } else {
+            self.out_of_service(error)
+        }
     }
 
     /// Runs an operation on the slot file. If the device is isolated, the wait ends when it leaves service.

@@ -58,7 +58,7 @@ impl Device {
             let Some(slots) = self.slots().retire(step.keep) else { return };
             let punch = || self.call(move |file| file.punch(bytes(&slots)));
             if let Err(error) = self.condition.writes.run(punch)
-                && !matches!(error, DiskError::Abandoned)
+                && !matches!(error, DiskError::Abandoned | DiskError::Full { .. })
             {
                 tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
                 self.punches.store(false, Ordering::Relaxed);

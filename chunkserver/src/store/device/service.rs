@@ -85,11 +85,11 @@ impl Service {
         }
     }
 
-    /// Takes the device out of service after a write or sync has returned `error`.
+    /// Takes the device out of service after a write or sync has returned `error`, unless its file system is only full.
     pub(super) fn write_failed(&self, error: &DiskError) {
         if matches!(error, DiskError::Abandoned) {
             self.pause("an operation has not returned");
-        } else if self.worsen(ServiceState::Failed) {
+        } else if !error.lacks_space() && self.worsen(ServiceState::Failed) {
             let error = error as &dyn std::error::Error;
             tracing::error!(device = %self.device, error, "device is out of service");
         }

@@ -32,7 +32,7 @@ fn open_on(disk: &dyn Disk, tier: Tier, limits: Limits) -> Device {
         used: &used,
         time: &time,
         execution: Execution::Inline,
-        has_siblings: false,
+        has_stand_in: false,
     };
     Device::open(disk, &spec).expect("opens")
 }
@@ -222,6 +222,10 @@ impl Disk for Watched<SimDisk> {
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
         self.0.list()
+    }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        self.0.remove(name)
     }
 }
 

@@ -6,20 +6,18 @@ use rustix::{
     fs::{FallocateFlags, IFlags},
     io::Errno,
 };
-use tidewater_proto::aligned::ALIGN_BYTES;
+use tidewater_proto::{aligned::ALIGN_BYTES, file_system::CopyOnWrite};
 
-const BTRFS_MAGIC: u32 = 0x9123_683e;
-
-/// Returns the file's attributes if overwriting it needs new space.
-fn copy_on_write(file: &File) -> Option<IFlags> {
-    let is_btrfs = i128::from(rustix::fs::fstatfs(file).ok()?.f_type) == i128::from(BTRFS_MAGIC);
+/// Returns the attributes of a file on btrfs that lacks NOCOW.
+fn copy_on_write(file: &File, path: &Path) -> Option<IFlags> {
+    let is_btrfs = CopyOnWrite::of(path) == Some(CopyOnWrite::Btrfs);
     let flags = is_btrfs.then(|| rustix::fs::ioctl_getflags(file))?.ok()?;
     (!flags.contains(IFlags::NOCOW)).then_some(flags)
 }
 
 /// Sets NOCOW on btrfs. The attribute takes effect only on an empty file.
-pub(super) fn disable_copy_on_write(file: &File) -> io::Result<()> {
-    let Some(flags) = copy_on_write(file) else { return Ok(()) };
+pub(super) fn disable_copy_on_write(file: &File, path: &Path) -> io::Result<()> {
+    let Some(flags) = copy_on_write(file, path) else { return Ok(()) };
     // btrfs refuses NOCOW together with either compression attribute, which the file may have inherited.
     let compression = IFlags::COMPRESSED | IFlags::from_bits_retain(0x400);
     Ok(rustix::fs::ioctl_setflags(file, (flags - compression) | IFlags::NOCOW)?)
@@ -27,17 +25,19 @@ pub(super) fn disable_copy_on_write(file: &File) -> io::Result<()> {
 
 /// Warns about copy-on-write, and fails if `fallocate` is unsupported. The file's first block must exist.
 pub(super) fn check(file: &File, path: &Path) -> io::Result<()> {
-    if copy_on_write(file).is_some() {
+    if copy_on_write(file, path).is_some() {
         tracing::warn!(
             path = %path.display(),
             "overwrites of this copy-on-write file can fill the file system; stop the server and copy the slot and \
              journal files with `cp --reflink=never` into directories marked with `chattr +C`"
         );
+    } else if let Some(kind) = CopyOnWrite::of(path) {
+        tracing::info!(path = %path.display(), "{}", kind.advice());
     }
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, ALIGN_BYTES as u64) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "the file system does not support fallocate; put the device on ext4, XFS or btrfs",
+            "the file system does not support fallocate; put the device on ext4, XFS, btrfs or ZFS 2.0 and later",
         )),
         // A full file system must not keep the server from serving its data.
         Ok(()) | Err(_) => Ok(()),
@@ -92,8 +92,9 @@ mod tests {
         let script = "truncate -s 128M image && mkfs.btrfs -q image && mount -o loop image m";
         let Some(btrfs) = Mounted::by(script) else { return };
         let file = btrfs.create();
-        assert!(copy_on_write(&file).is_some());
-        disable_copy_on_write(&file).unwrap();
-        assert!(copy_on_write(&file).is_none());
+        let path = btrfs.0.path().join("m/file");
+        assert!(copy_on_write(&file, &path).is_some());
+        disable_copy_on_write(&file, &path).unwrap();
+        assert!(copy_on_write(&file, &path).is_none());
     }
 }

@@ -53,8 +53,8 @@ impl fmt::Display for DiskOp {
     }
 }
 
-/// A failed disk operation. After a failed write, sync or grow, the range's content is unknown and the device
-/// must not be used again.
+/// A failed disk operation. After a failed write, sync or grow, the range's content is unknown. The device must not be
+/// used again, unless it is only [full](Self::Full).
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The disk has not responded. The operation may still take effect.
@@ -66,10 +66,11 @@ pub enum DiskError {
         /// File that could not be opened with `O_DIRECT`.
         path: PathBuf,
     },
-    /// No space for a new file or for growth; nothing was changed.
+    /// The file system or a quota is exhausted, which fails even overwrites on a copy-on-write file system. A write may
+    /// have taken partial effect, and a sync may have dropped every unsynced write of the file.
     #[error("{path}: no space left on the file system")]
     Full {
-        /// File that could not be made or grown.
+        /// The file involved.
         path: PathBuf,
     },
     /// Any other I/O error.
@@ -86,6 +87,11 @@ pub enum DiskError {
 }
 
 impl DiskError {
+    /// Whether the operation may succeed once the file system has space.
+    pub fn lacks_space(&self) -> bool {
+        matches!(self, Self::Full { .. })
+    }
+
     /// Whether the disk or its file system is broken, as opposed to full or misconfigured.
     pub fn is_disk_fault(&self) -> bool {
         // A read-only file system is not among these, because its data can still be read.
@@ -94,6 +100,11 @@ impl DiskError {
         let Self::Io { source, .. } = self else { return false };
         Errno::from_io_error(source).is_some_and(|errno| FAULTS.contains(&errno))
     }
+}
+
+/// Whether `error` is ENOSPC or EDQUOT.
+pub(crate) fn lacks_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// How writes to an open file become durable.
@@ -127,6 +138,9 @@ pub trait Disk: Send + Sync + fmt::Debug {
 
     /// Names of the files, sorted.
     fn list(&self) -> Result<Vec<String>, DiskError>;
+
+    /// Removes a file. It may reappear after a crash.
+    fn remove(&self, name: &str) -> Result<(), DiskError>;
 }
 
 /// A file offset and the buffers to write consecutively from it.
@@ -246,6 +260,8 @@ mod tests {
             disk.open("c", Mode::Direct),
             Err(DiskError::Io { op: DiskOp::Open, .. })
         ));
+        disk.remove("a")?;
+        assert_eq!(disk.list()?, ["b"]);
         Ok(())
     }
 

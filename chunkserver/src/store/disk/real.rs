@@ -9,12 +9,15 @@ use std::{
         unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, host, uring_write};
+use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, host, lacks_space, uring_write};
 use tidewater_proto::aligned::AlignedBuf;
 
 /// Zeroes written at a time when a file is made, bytes.
@@ -41,6 +44,14 @@ enum Access {
 struct RealFile {
     file: File,
     path: PathBuf,
+    /// The sync of a growth has lacked space. The kernel reports lost writes only once, so the next sync must repeat that.
+    has_lost_writes: AtomicBool,
+}
+
+impl RealFile {
+    fn new(file: File, path: PathBuf) -> Self {
+        Self { file, path, has_lost_writes: AtomicBool::new(false) }
+    }
 }
 
 impl RealDisk {
@@ -65,9 +76,9 @@ impl RealDisk {
     fn fill(path: &Path, bytes: u64) -> Result<(), DiskError> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        let file =
-            RealFile { file: direct(path, OFlags::empty(), options)?, path: path.to_path_buf() };
-        host::disable_copy_on_write(&file.file).map_err(|e| failed(DiskOp::Create, path, e))?;
+        let file = RealFile::new(direct(path, OFlags::empty(), options)?, path.to_path_buf());
+        host::disable_copy_on_write(&file.file, path)
+            .map_err(|e| failed(DiskOp::Create, path, e))?;
         let zeroes = AlignedBuf::zeroed(FILL_BYTES);
         let mut at = 0;
         while at < bytes {
@@ -105,11 +116,19 @@ impl Disk for RealDisk {
         };
         let mut options = OpenOptions::new();
         options.read(true).write(self.access == Access::ReadWrite);
-        Ok(Arc::new(RealFile { file: direct(&path, flags, options)?, path }))
+        Ok(Arc::new(RealFile::new(direct(&path, flags, options)?, path)))
     }
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
         names(&self.dir)
+    }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        let path = self.dir.join(name);
+        if self.access == Access::ReadOnly {
+            return Err(failed(DiskOp::Folder, &path, io::ErrorKind::PermissionDenied.into()));
+        }
+        fs::remove_file(&path).map_err(|e| failed(DiskOp::Folder, &path, e))
     }
 }
 
@@ -132,7 +151,11 @@ impl DiskFile for RealFile {
         parts: &[Part<'_>],
         completed: &mut dyn FnMut(),
     ) -> Result<(), DiskError> {
-        match uring_write::write_all(&self.file, parts, completed) {
+        // A write that fills the file system is cut short without an error. Repeating it finds the cause.
+        let is_short = |written: &io::Result<()>| {
+            written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WriteZero)
+        };
+        match uring_write::write_all(&self.file, parts, completed).filter(|w| !is_short(w)) {
             Some(written) => written.map_err(|e| failed(DiskOp::Write, &self.path, e)),
             None => parts.iter().try_for_each(|(at, pieces)| {
                 self.write_pieces_at(*at, pieces).inspect(|()| completed())
@@ -141,7 +164,11 @@ impl DiskFile for RealFile {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        self.file.sync_data().map_err(|e| failed(DiskOp::Sync, &self.path, e))
+        self.file.sync_data().map_err(|e| failed(DiskOp::Sync, &self.path, e))?;
+        if self.has_lost_writes.swap(false, SeqCst) {
+            return Err(DiskError::Full { path: self.path.clone() });
+        }
+        Ok(())
     }
 
     fn bytes(&self) -> Result<u64, DiskError> {
@@ -155,7 +182,10 @@ impl DiskFile for RealFile {
             return Ok(());
         }
         self.reserve(now..bytes)?;
-        self.file.sync_all().map_err(|e| failed(DiskOp::Grow, &self.path, e))
+        self.file.sync_all().map_err(|error| {
+            self.has_lost_writes.fetch_or(lacks_space(&error), SeqCst);
+            failed(DiskOp::Grow, &self.path, error)
+        })
     }
 
     fn punch(&self, range: Range<u64>) -> Result<(), DiskError> {
@@ -238,11 +268,10 @@ fn names(dir: &Path) -> Result<Vec<String>, DiskError> {
 }
 
 fn failed(op: DiskOp, path: &Path, source: io::Error) -> DiskError {
-    use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     let path = path.to_path_buf();
-    let makes_room = matches!(op, DiskOp::Create | DiskOp::Grow | DiskOp::Write);
     // Reaching the maximum file size (16 TiB on ext4) also counts as full.
-    if makes_room && matches!(source.kind(), StorageFull | FileTooLarge | QuotaExceeded) {
+    if op != DiskOp::Read && (lacks_space(&source) || source.kind() == io::ErrorKind::FileTooLarge)
+    {
         return DiskError::Full { path };
     }
     DiskError::Io { op, path, source }

@@ -272,6 +272,12 @@ impl Disk for SimDisk {
         let images = self.images.lock().expect("lock is not poisoned");
         Ok(images.keys().cloned().collect())
     }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        self.tick(DiskOp::Folder, name, |_| ())?;
+        self.images.lock().expect("lock is not poisoned").remove(name);
+        Ok(())
+    }
 }
 
 impl DiskFile for SimFile {

@@ -61,6 +61,7 @@ impl ShardStore {
                 out.push(Completion::Mended { tag, outcome });
             }
             Report::Lost(lost) => self.hold(lost, out),
+            Report::Evicted { replica, is_stored } => self.evicted(replica, is_stored),
             Report::Reloaded(replica, checkpoint) => self.holds.reloaded(replica, checkpoint),
             Report::Deleted { replica } => {
                 self.accounts.release_replica(&self.journal, replica);

@@ -182,6 +182,7 @@ impl Destaging {
             | Report::Deleted { .. }
             | Report::Released(_)
             | Report::Lost(_)
+            | Report::Evicted { .. }
             | Report::Reloaded(..)
             | Report::Written
             | Report::Failed(_) => {}
@@ -289,7 +290,7 @@ impl Destaging {
         self.is_starved
     }
 
-    /// Lets a destager that has run out of slots try again. Call this five times per second.
+    /// Lets a destager that has run out of slots try again.
     pub(crate) fn resume(&mut self) {
         if std::mem::take(&mut self.is_starved) {
             self.give(Job::Resume);

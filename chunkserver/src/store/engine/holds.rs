@@ -6,22 +6,30 @@
 //! | step | when | result |
 //! | --- | --- | --- |
 //! | [rewind](ShardStore::rewind_held) | its entries block the journal, or it was receiving a transfer | it keeps its chunks, and later fetches those that changed after its checkpoint |
+//! | [evict](ShardStore::evict_held) | its entries block the journal, and it may not be rewound | its log moves to a file of its own |
 //! | [release](ShardStore::release_held) | a device has failed | it is lost |
 //! | [return](ShardStore::return_held) | its devices are in service | the hold ends |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tidewater_proto::{
     entry::{Entry, Payload},
-    ids::{Epoch, Position, ReplicaId, Token},
+    feature_level::RELEASE_0_5,
+    ids::{Epoch, Position, ReplicaId, Sequence, Token},
 };
 
 use super::{Completion, Mapped, Recovered, Replica, ShardStore, Ticket};
 use crate::store::{
     deadline::Begun,
-    destage::{Checkpoint, ChunkCounts, Job},
+    destage::{Checkpoint, ChunkCounts, Eviction, Job},
     device::ServiceState,
 };
+
+/// The pause after an eviction has failed, for example on a full file system.
+const EVICTION_PAUSE: Duration = Duration::from_secs(2);
 
 /// A shard's held replicas and fragments.
 #[derive(Debug, Default)]
@@ -33,6 +41,8 @@ pub(crate) struct Holds {
     pinning: BTreeSet<ReplicaId>,
     /// The watchdog's timer, while the journal needs those files.
     blocking: Option<Begun>,
+    /// No eviction starts before this time.
+    next_eviction: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -42,12 +52,23 @@ struct Hold {
     last_record: Ticket,
     /// The log above the checkpoint.
     entries: Vec<Entry<Payload>>,
+    location: LogLocation,
     /// `entries` is not what a restart would find, so the replica must be rewound before it returns.
     is_incomplete: bool,
     /// The job that saves the replica's last state. It overwrites the checkpoint, so it runs only once the replica is
     /// released as lost.
     note: Option<Job>,
     reload: Reload,
+}
+
+/// Where recovery would find a held replica's log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LogLocation {
+    #[default]
+    Journal,
+    /// The destager is writing the file, so the entries must not be re-appended.
+    Evicting,
+    File,
 }
 
 /// The progress of reading a held replica's checkpoint from the catalog.
@@ -157,7 +178,8 @@ impl ShardStore {
         let Holds { held, pinning, blocking, .. } = &mut self.holds;
         let mut rewound = Vec::new();
         for (&replica, hold) in held.iter_mut() {
-            let is_due = hold.is_incomplete || blocking.is_some() && !hold.entries.is_empty();
+            let is_in_journal = hold.location == LogLocation::Journal && !hold.entries.is_empty();
+            let is_due = hold.is_incomplete || blocking.is_some() && is_in_journal;
             // A checkpoint that is being reloaded would not show the rewind.
             if is_due && !matches!(hold.reload, Reload::Requested) && is_spare(replica) {
                 hold.entries = Vec::new();
@@ -173,11 +195,59 @@ impl ShardStore {
         }
         // The journal may now have room to re-append the logs of the remaining held replicas.
         pinning.retain(|id| {
-            held[id].is_incomplete || !self.journal.carry_held(*id, &held[id].entries)
+            let hold = &held[id];
+            hold.is_incomplete
+                || hold.location == LogLocation::Evicting
+                || !self.journal.carry_held(*id, &hold.entries)
         });
         // The destager marks the rows before it releases the entries.
         self.destaging.give(Job::Rewind(rewound));
         self.journal.release(&self.contents, &mut self.destaging);
+    }
+
+    /// Starts to move the logs that block the journal to files of their own. The caller first rewinds the replicas that it
+    /// can spare, which is cheaper.
+    pub(crate) fn evict_held(&mut self) {
+        let Holds { held, pinning, blocking, next_eviction, .. } = &mut self.holds;
+        let store = &self.contents.store;
+        if blocking.is_none()
+            || store.feature_level() < RELEASE_0_5
+            || store.time.now() < *next_eviction
+        {
+            return;
+        }
+        let retention = self.journal.retention();
+        for (&replica, hold) in held.iter_mut().filter(|(id, _)| pinning.contains(id)) {
+            // Only once the replica's records are durable is there a batch that follows them all.
+            if hold.location == LogLocation::Journal
+                && !hold.is_incomplete
+                && retention.is_durable(hold.last_record)
+                && let Some(state) = retention.lost.get(&replica)
+            {
+                hold.location = LogLocation::Evicting;
+                self.destaging.give(Job::Evict(Eviction {
+                    replica,
+                    entries: hold.entries.clone(),
+                    commit: state.applied,
+                    since: retention.next_batch(),
+                }));
+            }
+        }
+    }
+
+    /// Takes the destager's answer to an eviction, and releases the replica's entries if its file has them.
+    pub(super) fn evicted(&mut self, replica: ReplicaId, is_stored: bool) {
+        let hold = self.holds.held.get_mut(&replica);
+        let Some(hold) = hold.filter(|hold| hold.location == LogLocation::Evicting) else { return };
+        if is_stored {
+            hold.location = LogLocation::File;
+            self.holds.pinning.remove(&replica);
+            self.journal.forget_above(replica, Sequence(0));
+            self.journal.release(&self.contents, &mut self.destaging);
+        } else {
+            hold.location = LogLocation::Journal;
+            self.holds.next_eviction = self.contents.store.time.now() + EVICTION_PAUSE;
+        }
     }
 
     /// Durably marks the held replicas that `is_spare` accepts as lost, and then releases their entries.

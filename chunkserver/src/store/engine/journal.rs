@@ -40,6 +40,8 @@ pub(crate) struct Journal {
     totals: WriteTotals,
     /// The longest delay of a batch that has not been reported yet.
     longest_delay: Duration,
+    /// The writer waits for space on the file system.
+    is_refused: bool,
 }
 
 impl Journal {
@@ -50,7 +52,15 @@ impl Journal {
         inbox: Arc<Inbox<Report>>,
     ) -> Self {
         let totals = WriteTotals::default();
-        Self { retention, writer, urgent, inbox, totals, longest_delay: Duration::ZERO }
+        Self {
+            retention,
+            writer,
+            urgent,
+            inbox,
+            totals,
+            longest_delay: Duration::ZERO,
+            is_refused: false,
+        }
     }
 
     pub(super) fn retention(&self) -> &Retention {
@@ -116,6 +126,19 @@ impl Journal {
             self.release(contents, destaging);
         }
         durable
+    }
+
+    /// Records that the file system had no space for a batch.
+    pub(super) fn refused(&mut self) {
+        self.is_refused = true;
+    }
+
+    /// Lets the writer repeat a [refused](Self::refused) batch.
+    pub(super) fn resume(&mut self) {
+        if std::mem::take(&mut self.is_refused) {
+            self.writer.give(writer::Job::Resume);
+            self.writer.hand_over(&self.inbox);
+        }
     }
 
     /// Removes the entries up to `upto` from a replica's tail.

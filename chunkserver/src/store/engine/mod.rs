@@ -234,6 +234,12 @@ impl ShardStore {
         self.accounts.measure(&mut self.contents, &self.destaging, uncommitted, replicas)
     }
 
+    /// Repeats the writes that wait for space or for a device. Call this five times per second.
+    pub(crate) fn resume(&mut self) {
+        self.journal.resume();
+        self.destaging.resume();
+    }
+
     /// Submits queued work and appends completions to `out`.
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();

@@ -32,7 +32,9 @@ use crate::store::{
     disk::{DiskFile, Mode},
     executor::{Inbox, WorkerPool},
     journal::{
-        Record, Shape, Unreadable, file_name,
+        Record, Shape, Unreadable,
+        evicted::{EvictedLog, Found},
+        file_name,
         format::tag,
         read_file,
         recover::{Damage, Recovery, recover, scan},
@@ -52,6 +54,8 @@ pub(in crate::store) struct ReplayedLog {
     pub(in crate::store) promise: (Epoch, Token),
     /// Index of the first entry found without its predecessors.
     orphan: Option<usize>,
+    /// The evicted log that the replica's row names is missing or corrupt.
+    lacks_evicted: bool,
     /// The latest run of consecutive entries: starting pass, first sequence and last sequence.
     run: Option<(u64, Sequence, Sequence)>,
 }
@@ -82,6 +86,11 @@ impl ShardStore {
 
         let mut retention = Retention::new(store.shape, &journal.next);
         let mut found: BTreeMap<ReplicaId, ReplayedLog> = BTreeMap::new();
+        for (&id, row) in &rows {
+            if let Some(log) = EvictedLog::of(&store.marker, id, row) {
+                found.insert(id, ReplayedLog::of_evicted(log.read(&*store.journal)?, &rows));
+            }
+        }
         for batch in &journal.batches {
             // If the damage could affect any replica, nothing in the journal is retained.
             if journal.damage != Damage::All {
@@ -177,6 +186,18 @@ impl ShardStore {
 }
 
 impl ReplayedLog {
+    /// Replays an evicted log, which precedes all records that the journal has for its replica.
+    pub(in crate::store) fn of_evicted(
+        found: Found,
+        rows: &BTreeMap<ReplicaId, ReplicaRow>,
+    ) -> Self {
+        let mut log = Self { lacks_evicted: !found.is_complete, ..Self::default() };
+        for record in found.records.into_iter().filter(|record| Self::needs(record, rows)) {
+            log.add(&record, &rows[&record.replica()]);
+        }
+        log
+    }
+
     /// Whether recovery needs the record.
     pub(in crate::store) fn needs(record: &Record, rows: &BTreeMap<ReplicaId, ReplicaRow>) -> bool {
         match record {
@@ -198,7 +219,7 @@ impl ReplayedLog {
     /// Whether durable entries are missing. A gap is normal during a transfer, whose stream starts further
     /// ahead.
     pub(in crate::store) fn misses_some(&self, row: &ReplicaRow) -> bool {
-        self.orphan.is_some() && row.copying.is_none()
+        self.lacks_evicted || self.orphan.is_some() && row.copying.is_none()
     }
 
     /// Drops the entries received after an unfinished transfer started.

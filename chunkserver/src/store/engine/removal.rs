@@ -171,6 +171,7 @@ impl ShardStore {
                 left: None,
                 base: checkpoint,
                 since,
+                evicted: Sequence(0),
                 copying,
                 ..ReplicaRow::decode(&row)?
             };

@@ -53,6 +53,7 @@ impl ShardStore {
                 self.accounts.batch_written(&self.journal, &written.diverted);
                 out.push(if probe { Completion::Probed } else { Completion::Durable(durable) });
             }
+            Err(DiskError::Full { .. }) => self.journal.refused(),
             Err(error) => self.fail(Failure::Journal(error), out),
         }
     }

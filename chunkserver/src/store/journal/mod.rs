@@ -5,7 +5,9 @@
 //! distinguish new content from old.
 //!
 //! [`mod@format`] encodes batches, `writer` appends them, and [`recover`] reads them back and detects damage.
+//! `evicted` stores the log of a held replica outside the ring.
 
+pub(crate) mod evicted;
 pub mod format;
 pub mod recover;
 pub(crate) mod writer;

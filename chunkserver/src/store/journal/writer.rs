@@ -48,6 +48,8 @@ pub(crate) enum Job {
     Release(u64),
     /// Write an empty batch to measure latency.
     Probe,
+    /// Repeat the batch for which the file system had no space.
+    Resume,
 }
 
 /// A batch is durable.
@@ -81,7 +83,19 @@ pub(crate) struct Writer {
     pub(crate) urgent: Arc<AtomicUsize>,
     promptness: Promptness,
     probe: bool,
-    broken: bool,
+    state: WriterState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriterState {
+    Ready,
+    /// The file system had no space for a batch of this many records. The batch may be on disk in part or in full, so it
+    /// is repeated with the same bytes (INV-FULL).
+    Refused {
+        count: usize,
+        is_due: bool,
+    },
+    Broken,
 }
 
 impl Writer {
@@ -108,7 +122,7 @@ impl Writer {
             urgent: Arc::default(),
             promptness: Promptness::default(),
             probe: false,
-            broken: false,
+            state: WriterState::Ready,
         }
     }
 
@@ -143,7 +157,7 @@ impl Writer {
         self.next.pass < self.released + self.shape.files
     }
 
-    /// Writes and syncs the payloads bound for slots. If a device fails or does not answer in time, diverts its payloads
+    /// Writes and syncs the payloads bound for slots. If a device fails, is full or does not answer in time, diverts its payloads
     /// to the journal and returns false.
     fn fill_slots(&mut self, count: usize) -> bool {
         let of = |record: &Record| record.in_slot().map(|(place, ..)| place.device);
@@ -195,6 +209,24 @@ impl Writer {
         }
     }
 
+    /// Chooses the records of the next batch and its place, and writes their slots. Returns their number, or `None` if the
+    /// ring is full.
+    fn prepare(&mut self) -> Option<usize> {
+        if let Some(until) = self.not_before.take() {
+            self.wait(until);
+        }
+        let (count, bytes) = self.group(BATCH_RECORDS_MAX);
+        if !self.find_place(bytes) {
+            return None;
+        }
+        if self.fill_slots(count) {
+            return Some(count);
+        }
+        // The batch must not grow, because the slots of later records have not been written.
+        let (count, bytes) = self.group(count);
+        self.find_place(bytes).then_some(count)
+    }
+
     fn write(&mut self, count: usize) -> Result<Written, DiskError> {
         self.deferred.flush(&*self.store.catalog).map_err(|error| DiskError::Io {
             op: DiskOp::Write,
@@ -202,9 +234,9 @@ impl Writer {
             source: io::Error::other(error),
         })?;
         let Next { number, pass, offset, chain, .. } = self.next;
-        let records: Vec<Record> = self.queue.drain(..count).collect();
+        let records = &self.queue.make_contiguous()[..count];
         let stamp = Stamp { number, pass, chain, tag: self.tag, offset };
-        let (batch, sum) = format::encode(&stamp, &self.next.before, &records);
+        let (batch, sum) = format::encode(&stamp, &self.next.before, records);
         let pieces: Vec<_> = batch.iter().map(|piece| IoSlice::new(piece)).collect();
         let file = &self.files[self.shape.file(pass)];
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
@@ -217,7 +249,8 @@ impl Writer {
             if bytes <= LIGHT_BYTES { Promptness::record } else { Promptness::record_large };
         record(&self.promptness, began, self.store.time.now());
         self.urgent.fetch_sub(records.iter().filter(|record| record.is_urgent()).count(), Relaxed);
-        let before = Before { offset, shares: format::shares(&records) };
+        let before = Before { offset, shares: format::shares(records) };
+        self.queue.drain(..count);
         let offset = offset + bytes as u64;
         self.next = Next { number: number + 1, pass, offset, chain: sum, before };
         Ok(Written { pass, number, records: count, diverted: std::mem::take(&mut self.diverted) })
@@ -229,7 +262,10 @@ impl Worker for Writer {
     type Report = Result<Written, DiskError>;
 
     fn is_light(&self) -> bool {
-        if !self.deferred.is_empty() || self.not_before.is_some() {
+        if !self.deferred.is_empty()
+            || self.not_before.is_some()
+            || matches!(self.state, WriterState::Refused { .. })
+        {
             return false;
         }
         let bytes: usize = self.queue.iter().map(|record| record_bytes(record).1).sum();
@@ -245,30 +281,30 @@ impl Worker for Writer {
             Job::Delay(until) => self.not_before = self.not_before.max(Some(until)),
             Job::Release(pass) => self.released = self.released.max(pass),
             Job::Probe => self.probe = true,
+            Job::Resume => {
+                if let WriterState::Refused { is_due, .. } = &mut self.state {
+                    *is_due = true;
+                }
+            }
         }
     }
 
     fn step(&mut self) -> Option<Self::Report> {
         let probe = std::mem::take(&mut self.probe);
-        if self.queue.is_empty() && !probe || self.broken {
-            return None;
-        }
-        if let Some(until) = self.not_before.take() {
-            self.wait(until);
-        }
-        let (mut count, mut bytes) = self.group(BATCH_RECORDS_MAX);
-        if !self.find_place(bytes) {
-            return None;
-        }
-        if !self.fill_slots(count) {
-            // The batch must not grow, because the slots of later records have not been written.
-            (count, bytes) = self.group(count);
-            if !self.find_place(bytes) {
-                return None;
-            }
-        }
+        let count = match self.state {
+            WriterState::Ready if probe || !self.queue.is_empty() => self.prepare()?,
+            WriterState::Refused { count, is_due: true } => count,
+            WriterState::Ready | WriterState::Refused { .. } | WriterState::Broken => return None,
+        };
         let written = self.write(count);
-        self.broken = written.is_err();
+        self.state = match written {
+            Ok(_) => WriterState::Ready,
+            Err(DiskError::Full { .. }) => {
+                self.store.host.full.note("journal");
+                WriterState::Refused { count, is_due: false }
+            }
+            Err(_) => WriterState::Broken,
+        };
         Some(written)
     }
 }

@@ -277,6 +277,10 @@ impl Disk for Hanging<dyn Disk> {
     fn list(&self) -> Result<Vec<String>, DiskError> {
         self.inner.list()
     }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        self.inner.remove(name)
+    }
 }
 
 impl DiskFile for Hanging<dyn DiskFile> {
@@ -533,6 +537,20 @@ fn a_paused_device_returns_only_after_its_late_write_also_beside_a_dead_one() {
         drop(resume);
         tick_until(&|| device.is_in_service() || device.has_failed());
         assert_eq!(write().is_err(), fails_late);
+    }
+}
+
+#[test]
+fn a_hung_device_pauses_alone_unless_it_is_the_last_of_the_slowest_tier() {
+    for (hung, pauses) in [(0, true), (1, false)] {
+        let server = Server::new(&[Tier::Nvme, Tier::Hdd], 64);
+        let shard = server.open_with(|_, backends| backends.crew = Execution::Threads);
+        let device = &shard.contents.devices()[hung];
+        let mut watchdog = Watchdog::new(Arc::clone(&shard.contents.store));
+        watchdog.set_pause_limit(Duration::from_secs(20));
+        let _read = device.read_begun(4096);
+        let is_sick = (0..40).any(|_| watchdog.tick(Duration::from_secs(1)));
+        assert_eq!((device.has_failed(), is_sick), (pauses, !pauses), "device {hung}");
     }
 }
 

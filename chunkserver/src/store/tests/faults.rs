@@ -1,6 +1,7 @@
 //! Failing disks, full disks, corrupt bits and a full journal.
 
 mod corruption;
+mod full;
 mod outage;
 mod ring;
 
@@ -257,6 +258,10 @@ impl Disk for DeadDisk {
     }
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
+        Err(Self::error(DiskOp::Folder))
+    }
+
+    fn remove(&self, _: &str) -> Result<(), DiskError> {
         Err(Self::error(DiskOp::Folder))
     }
 }

@@ -1,6 +1,7 @@
 //! Devices that leave service and return while the store stays open (INV-HELD, INV-LATE).
 
 use std::{
+    collections::BTreeSet,
     io::{self, IoSlice},
     sync::{
         Arc,
@@ -9,16 +10,22 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::ids::{ReplicaId, Token};
+use tidewater_proto::{
+    feature_level::{RELEASE_0_4, RELEASE_0_5},
+    ids::{ReplicaId, Token},
+};
 
 use super::{
     crash,
     driver::{Driver, Op, World, read},
     faults::on_two_devices,
+    verify::look,
 };
 use crate::store::{
     Recovered, Salvage, ShardStore, Store, Watchdog,
+    device::ServiceState,
     disk::{Disk, DiskError, DiskFile, DiskOp, Keep, Mode, SimDisk},
+    verify::CopyState,
 };
 
 const ONE: ReplicaId = ReplicaId(1);
@@ -52,6 +59,10 @@ impl Disk for Interrupted<dyn Disk> {
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
         self.inner.list()
+    }
+
+    fn remove(&self, name: &str) -> Result<(), DiskError> {
+        self.inner.remove(name)
     }
 }
 
@@ -232,4 +243,122 @@ fn a_replica_whose_log_blocks_the_journal_keeps_its_checkpoint() {
     }
     assert!(driver.store.take_up(ONE, Salvage::IsFilled).expect("written").is_some());
     assert_eq!(read(&mut driver.store, ONE, 0, 4096), [1; 4096]);
+}
+
+/// Offers replica 2 this many writes while replica 1 may not be rewound, and returns how many were admitted.
+fn write_beside_the_last_replica(driver: &mut Driver, writes: u8) -> usize {
+    let before = driver.known[&ReplicaId(2)].log.len();
+    for byte in 0..writes {
+        driver.step(&Op::Write { replica: 2, sector: 0, sectors: 16, byte });
+        for op in [Op::Poll, Op::Commit { replica: 2, lag: 0 }, Op::Freeze, Op::Poll] {
+            driver.step(&op);
+        }
+        driver.store.evict_held();
+        driver.poll();
+    }
+    driver.known[&ReplicaId(2)].log.len() - before
+}
+
+fn evicted_logs(world: &World) -> Vec<String> {
+    let names = world.journal.list().expect("listed");
+    names.into_iter().filter(|name| name.starts_with("evicted-")).collect()
+}
+
+#[test]
+fn the_log_of_a_last_replica_leaves_the_journal_only_from_level_6() {
+    let mut world = World::new();
+    let mut driver = pause_under_writes(&mut world);
+    driver.store.contents.store.set_feature_level(RELEASE_0_4);
+    assert!(write_beside_the_last_replica(&mut driver, 50) < 20);
+    assert_eq!(evicted_logs(&world), [""; 0]);
+
+    driver.store.contents.store.set_feature_level(RELEASE_0_5);
+    write_beside_the_last_replica(&mut driver, 1);
+    assert_eq!(write_beside_the_last_replica(&mut driver, 50), 50);
+    let seen = look(&world).copies.remove(0);
+    assert_eq!((seen.state, seen.last.sequence.0, seen.commit.0), (CopyState::Whole, 3, 3));
+
+    // A replica that has become spare keeps its log too, because the log no longer blocks anything.
+    driver.store.rewind_held(|_| true);
+    resume_devices(&driver);
+    assert!(!end_hold(&mut driver, ONE).damaged);
+    assert_contents(&mut driver, "after the pause");
+    assert_eq!(evicted_logs(&world).len(), 1);
+    driver.freeze();
+    assert_contents(&mut driver, "after destaging");
+    assert_eq!(evicted_logs(&world), [""; 0]);
+}
+
+#[test]
+fn a_replica_whose_evicted_log_is_corrupt_or_missing_is_damaged() {
+    let mut world = World::new();
+    let mut driver = pause_under_writes(&mut world);
+    driver.store.contents.store.set_feature_level(RELEASE_0_5);
+    write_beside_the_last_replica(&mut driver, 30);
+    let name = evicted_logs(&world).remove(0);
+    // The offsets are those of the batch's header, its first payload and its last.
+    for offset in [Some(4_200), Some(8_192), Some(40_000), None] {
+        let world = world.after_crash(Keep::None, 1);
+        match offset {
+            Some(offset) => world.journal.flip(&name, offset, 0),
+            None => world.journal.remove(&name).expect("removed"),
+        }
+        assert_eq!(look(&world).copies[0].state, CopyState::Incomplete, "{offset:?}");
+        let (_, found) = world.open().expect("opens");
+        let left = found[0].left.map(|left| left.0);
+        assert_eq!((found[0].damaged, left), (true, Some(1)), "INV-HELD: {offset:?}");
+        assert!(!found[1].damaged);
+    }
+}
+
+/// Evicts the log of replica 1 twice, with a return in between that replaces its last entry, and then destages it. Stops at
+/// a power failure.
+fn evict_twice(driver: &mut Driver) -> Option<()> {
+    let is_on = |driver: &Driver| (!driver.failed).then_some(());
+    for round in 0..2 {
+        write_beside_the_last_replica(driver, 24);
+        is_on(driver)?;
+        driver.store.contents.devices()[0].service.resume(ServiceState::Paused);
+        driver.poll();
+        driver.store.return_held(ONE);
+        driver.poll();
+        let found = driver.store.return_held(ONE)?;
+        for entry in found.entries.iter().filter(|entry| entry.position.sequence <= found.commit) {
+            driver.store.apply(ONE, entry);
+        }
+        if round == 0 {
+            driver.write_anyway(ONE, 8, 20);
+            driver.step(&Op::Poll);
+            driver.step(&Op::Replace { replica: 1 });
+            driver.step(&Op::Poll);
+            driver.store.contents.devices()[0].service.pause("test");
+            hand_over_logs(driver);
+        }
+    }
+    for op in [Op::Commit { replica: 1, lag: 0 }, Op::Freeze, Op::Poll] {
+        driver.step(&op);
+    }
+    is_on(driver)
+}
+
+#[test]
+fn an_evicted_log_loses_nothing_at_any_crash() {
+    let mut names = BTreeSet::new();
+    for step in 1.. {
+        let mut world = World::new();
+        let mut driver = pause_under_writes(&mut world);
+        driver.store.contents.store.set_feature_level(RELEASE_0_5);
+        world.clock.crash_at(world.clock.ops() + step);
+        let is_finished = evict_twice(&mut driver).is_some();
+        names.extend(evicted_logs(&world));
+        let keep = crash::KEEPS[step as usize % crash::KEEPS.len()];
+        for keep in [Keep::None, keep] {
+            crash::check(&driver, &world.after_crash(keep, step), &format!("{keep:?} at {step}"));
+        }
+        if is_finished && evicted_logs(&world).is_empty() {
+            break;
+        }
+        assert!(step < 1_000, "the workload never finishes");
+    }
+    assert_eq!(names.len(), 2, "{names:?}");
 }

@@ -18,7 +18,9 @@ use crate::store::{
     disk::{Disk, DiskError, Mode},
     engine::{ReplayedLog, journal_from},
     journal::{
-        Record, Unreadable, file_name,
+        Record, Unreadable,
+        evicted::{EvictedLog, Found},
+        file_name,
         format::tag,
         read_file,
         recover::{Recovery, Scan, recover, scan},
@@ -64,6 +66,15 @@ impl Survey {
         let recovery = view.journal(shard, &rows, &mut report.findings);
         report.journals.push(seen(view, shard, &recovery));
         let mut found: BTreeMap<ReplicaId, ReplayedLog> = BTreeMap::new();
+        for (&id, row) in &rows {
+            let Some(log) = EvictedLog::of(&view.marker, id, row) else { continue };
+            let evicted = log.read(&*view.journal).unwrap_or_else(|error| {
+                report.findings.add(Finding::Journal { file: log.name.clone(), error });
+                Found::default()
+            });
+            let records = evicted.records.into_iter().map(without_payload).collect();
+            found.insert(id, ReplayedLog::of_evicted(Found { records, ..evicted }, &rows));
+        }
         for (_, record, row) in recovery.records(&rows) {
             found.entry(record.replica()).or_default().add(record, row);
         }
