@@ -8,7 +8,6 @@ pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod mounts;
-pub(crate) mod overview;
 pub(crate) mod processes;
 pub(crate) mod readers;
 pub(crate) mod space;

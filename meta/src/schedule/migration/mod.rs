@@ -48,14 +48,14 @@ pub(crate) fn is_urgent_on(state: &ClusterState, server: ServerId) -> bool {
 
 impl World<'_> {
     fn is_alive(&self, server: ServerId) -> bool {
-        self.servers.get(&server) == Some(&Liveness::Alive)
+        self.liveness(server) == Liveness::Alive
     }
 
     /// Why `server` cannot hold a replica, once it has had `grace` to come back.
     fn fault(&self, server: ServerId, grace: Millis) -> Option<&'static str> {
-        match (self.state.servers.get(&server), self.servers.get(&server)) {
+        match (self.state.servers.get(&server), self.liveness(server)) {
             (None, _) => Some("was removed"),
-            (_, Some(&Liveness::Dead { since })) if self.now.saturating_sub(since) >= grace => {
+            (_, Liveness::Dead { since }) if self.now.saturating_sub(since) >= grace => {
                 Some("is down")
             }
             (Some(row), _) if row.draining => Some("is being drained"),

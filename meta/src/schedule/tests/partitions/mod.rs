@@ -13,6 +13,7 @@ use tidewater_proto::{
 
 use self::model::{CLIENT, Cluster};
 use crate::{
+    fleet::Statuses,
     state::command::{Command, CreateVolume, RegisterServer, UpdateServer},
     testing::{World as Log, register, volume},
 };
