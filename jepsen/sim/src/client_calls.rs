@@ -85,7 +85,7 @@ pub(crate) fn hear_client(
     now: Micros,
 ) -> MetaReply {
     core.client_heartbeat(request, now / MS);
-    let probes = core.exchange_client_probes(request, now / MS);
+    let probes = core.exchange_client_probes(request);
     MetaReply::SendHeartbeats(rpc::SessionHeartbeatsReply { probes, ..Default::default() })
 }
 

@@ -87,7 +87,7 @@ fn record_reports(
     let now = consensus.now();
     overview.detector.lead(term, now);
     overview.detector.clients.record(&view.state, request, now);
-    overview.detector.sides.exchange(&view.state, request, now)
+    overview.detector.sides.exchange(&view.state, request)
 }
 
 /// Records the heartbeats of `sessions`, and returns those that have ended.

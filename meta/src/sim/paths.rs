@@ -51,9 +51,8 @@ impl SimMeta {
     pub fn exchange_client_probes(
         &mut self,
         request: &rpc::SessionHeartbeats,
-        now: Millis,
     ) -> Vec<rpc::SessionProbeOrder> {
-        self.overview.detector.sides.exchange(&self.state, request, now)
+        self.overview.detector.sides.exchange(&self.state, request)
     }
 
     /// Records that a primary wants to remove `replica`. Must precede [`change_set`](Self::change_set).

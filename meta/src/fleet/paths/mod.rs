@@ -2,14 +2,6 @@
 //!
 //! The leader orders every probe in a heartbeat reply, and receives its result in a later heartbeat. The results form one
 //! [`Picture`], which placement, repair and `health` share.
-//!
-//! | occasion | probes |
-//! | --- | --- |
-//! | every second, per shard of the target | each server dials the next one in turn |
-//! | a server is new, has restarted or was dead | both directions between it and two partners |
-//! | a primary waits for a member | both directions between the two, six times |
-//! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six partners |
-//! | a path has failed lately | that path again, and the surveys every 2 s |
 
 pub(crate) mod clients;
 mod path;

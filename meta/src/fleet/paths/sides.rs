@@ -21,8 +21,6 @@ use crate::{
 const ANSWER_TIMEOUT: Millis = 4_000;
 /// How long an answer stays valid, and how long the leader waits before repeating an unanswered question.
 const ANSWER_TTL: Millis = 30_000;
-/// How long a volume counts as having a client of an earlier release, after that client's last heartbeat.
-const OLDER_CLIENT_TTL: Millis = 6_000;
 /// Orders per session and heartbeat.
 const ORDERS_MAX: usize = 16;
 
@@ -73,8 +71,6 @@ pub(crate) struct Sides {
     polls: BTreeMap<Link, Poll>,
     /// The sessions that decide each volume's side, in ascending order. Empty while all paths between servers work.
     deciders: BTreeMap<VolumeId, Vec<SessionId>>,
-    /// The volumes with a client that takes no orders, and its last heartbeat.
-    older_clients: BTreeMap<VolumeId, Millis>,
 }
 
 /// The destination of a handover is no writer until the lock has moved.
@@ -107,7 +103,7 @@ impl Sides {
         let (volume, _) = link;
         let has_clients = state.attachments_of(volume).next().is_some()
             || state.snapshots.of(volume).next().is_some();
-        (!has_clients || self.older_clients.contains_key(&volume)).then_some(Reach::Unknown)
+        (!has_clients).then_some(Reach::Unknown)
     }
 
     /// The number of deciding sessions that cannot reach the server.
@@ -138,15 +134,9 @@ impl Sides {
         &mut self,
         state: &ClusterState,
         request: &rpc::SessionHeartbeats,
-        now: Millis,
     ) -> Vec<rpc::SessionProbeOrder> {
         let sessions: BTreeSet<_> = request.sessions.iter().copied().map(SessionId).collect();
         let rows = sessions.iter().filter_map(|session| state.attachments.get(session));
-        if !request.takes_probe_orders {
-            self.older_clients
-                .extend(rows.flat_map(|row| decided_by(state, row)).map(|v| (v, now)));
-            return Vec::new();
-        }
         for result in &request.probed {
             let session = SessionId(result.session);
             let link = (VolumeId(result.volume), ServerId(result.server));
@@ -178,7 +168,6 @@ impl Sides {
 
     /// Closes the polls that are complete or overdue, and forgets old answers.
     pub(crate) fn review(&mut self, state: &ClusterState, has_faults: bool, now: Millis) {
-        self.older_clients.retain(|_, at| now < *at + OLDER_CLIENT_TTL);
         self.deciders.clear();
         if !has_faults {
             // No answer is needed now. Keep the open polls anyway, because the fault of a lossy path comes and goes.

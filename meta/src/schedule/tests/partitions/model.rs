@@ -278,7 +278,7 @@ impl Cluster {
             ..Default::default()
         };
         self.overview.detector.clients.record(&self.log.state, &request, self.now);
-        for order in self.overview.detector.sides.exchange(&self.log.state, &request, self.now) {
+        for order in self.overview.detector.sides.exchange(&self.log.state, &request) {
             self.start_probe(client, order.server.expect("an address").server);
         }
     }
