@@ -111,9 +111,9 @@ fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
         return Some(of_host(""));
     }
     // A home directory may be shared between machines.
-    let directory = of_host(&host_name::current());
+    let directory = of_host(&tidewater_proto::host_name::current());
     // Release 0.4.0 used the kernel's host name, even if the host had joined under another.
-    let former = of_host(&host_name::of_kernel());
+    let former = of_host(&tidewater_proto::host_name::of_kernel());
     if !directory.exists() && former.exists() {
         if std::fs::rename(&former, &directory).is_err() {
             return Some(former);

@@ -47,7 +47,7 @@ fn choose(holder: &Holder, kernel: &str, attachments: &[rpc::Attachment]) -> Opt
         former.topology.host.clone_from(&holder.host);
     }
     let on_kernel_name = |row: &&rpc::Attachment| {
-        let label = row.topology.formerref().map_or("", |topology| topology.host.formerstr());
+        let label = row.topology.as_ref().map_or("", |topology| topology.host.as_str());
         row.host == kernel && (label.is_empty() || label == former.topology.host)
     };
     let earlier: Vec<_> = attachments.iter().filter(on_kernel_name).collect();
@@ -100,7 +100,7 @@ mod tests {
             let chosen = choose(&holder, "kernel", &attachments).map(|former| {
                 format!("{} {} {}", former.host, former.instance, former.topology.host)
             });
-            assert_eq!(chosen.formerderef(), expected, "{attachments:?}");
+            assert_eq!(chosen.as_deref(), expected, "{attachments:?}");
         }
     }
 }

@@ -20,7 +20,11 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// One finding per host. If all clocks are wrong by the same amount, only an impossible date shows that.
 pub(crate) fn wrong(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let chunkservers = observed.server_reports(state).filter_map(|(id, health)| {
-        Some((host_or_id(&state.servers.get(&id)?.topology.host, id), health.wall_ms))
+        // A leader that is slow declares nobody dead, so the last heartbeat may be old.
+        let (heard, _) = observed.detector.heartbeats.last_heard(id, observed.now);
+        let is_recent = observed.now.saturating_sub(heard?) < MINUTE_MS;
+        let host = host_or_id(&state.servers.get(&id)?.topology.host, id);
+        is_recent.then_some((host, health.wall_ms))
     });
     // The leader comes last, and so wins a tie.
     let meta_nodes = observed.meta_reports().map(|(id, health)| {
