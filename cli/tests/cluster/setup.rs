@@ -10,7 +10,7 @@ use crate::{
     markdown::{commands, page},
     operations::section,
     shell::{Background, LIMIT, Shell},
-    tool::{have, skip},
+    tool::{can_mount, have, skip},
     transcript,
 };
 
@@ -344,4 +344,44 @@ fn a_setup_finds_the_only_address_and_asks_about_several() {
     hosts.assert_refused(&isolated(found), UNREACHABLE, "at 10.0.0.1:7400");
     let answered = format!("{two}; echo 2 | script -qec \"{setup}\" /dev/null >&2");
     hosts.assert_refused(&isolated(answered), UNREACHABLE, "at 10.1.0.1:7400");
+}
+
+#[test]
+fn renamed_host_keeps_its_name_and_its_volumes() {
+    if !can_mount() || !have(&["bash", "unshare", "hostname", "nbdinfo"]) {
+        return;
+    }
+    let mut hosts = Hosts::new();
+    let _first = hosts.add("node1", "tidewater setup --start foreground");
+    let shell = &hosts.shell;
+    shell.run("tidewater volume create v --size 1MiB --replicas 1 --timeout 1m; mkdir unjoined");
+    // Kills the gateway once it serves, so that its successor must recognise the attachment.
+    let serve = |kernel_name: &str, config: &str| {
+        let gateway = shell.start(&format!(
+            "unshare -u sh -ec 'hostname {kernel_name}; TIDEWATER_CONFIG_DIR={config} exec tidewater gateway run \
+             --config node1/etc/gateway.toml --export v --take-over=own --unix $PWD/nbd --metrics-listen 127.0.0.1:0'"
+        ));
+        shell.await_code("nbdinfo --size \"nbd+unix:///v?socket=$PWD/nbd\"", 0);
+        let pid = gateway.pid();
+        drop(gateway);
+        shell.await_code(&format!("test ! -e /proc/{pid}/fd/0"), 0);
+    };
+    let assert_holder = |host: &str| {
+        shell.run(&format!(
+            "tidewater attach list -o jsonl --timeout 1m > held; test $(wc -l < held) = 1; grep '\"host\":\"{host}\"' held
+             test $(tidewater host list -o jsonl --timeout 1m | wc -l) = 1"
+        ));
+    };
+    serve("first", "node1/etc");
+    serve("second", "node1/etc");
+    // Release 0.4.0 recorded the name only in the configuration files.
+    shell.run("rm node1/etc/host-name");
+    serve("third", "node1/etc");
+    assert_holder("node1");
+
+    // That release attached under the kernel's name.
+    shell.run("tidewater attach detach $(grep -o '\"session\":[0-9]*' held | cut -d: -f2) --yes --timeout 1m");
+    serve("third", "unjoined");
+    serve("third", "node1/etc");
+    assert_holder("third");
 }

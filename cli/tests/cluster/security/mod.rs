@@ -5,6 +5,7 @@ mod authorities;
 mod callers;
 mod calls;
 mod certificates;
+mod clocks;
 mod forwarding;
 mod frames;
 mod gates;

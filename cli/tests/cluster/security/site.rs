@@ -93,8 +93,24 @@ impl Site {
         let common = format!("data-dir = '{name}.data'\nmetrics-listen = '127.0.0.1:0'");
         let file = self.path(&format!("{name}.toml"));
         fs::write(file, format!("{common}\n{keys}\n{tls}\n")).expect("writable");
-        let server = self.shell.start(&format!("tidewater {verb} run --config {name}.toml"));
+        let tidewater = self.binary_of(name);
+        let server = self.shell.start(&format!("{tidewater} {verb} run --config {name}.toml"));
         self.running.insert(name.to_owned(), server);
+    }
+
+    /// Shifts the wall clock of a server or of `gateway` by an offset such as `+2h`. The first call must precede its start.
+    pub(super) fn set_clock(&self, name: &str, offset: &str) {
+        self.shell.run(&format!("echo {offset} > clock; mv clock {name}.clock"));
+    }
+
+    fn binary_of(&self, name: &str) -> String {
+        if !self.path(&format!("{name}.clock")).exists() {
+            return "tidewater".to_owned();
+        }
+        format!(
+            "env LD_PRELOAD=\"$(faketime -m -f +0 printenv LD_PRELOAD)\" FAKETIME_TIMESTAMP_FILE=$PWD/{name}.clock \
+             FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 tidewater"
+        )
     }
 
     pub(super) fn pid(&self, name: &str) -> u32 {
@@ -129,7 +145,8 @@ impl Site {
         self.running.remove("gateway");
         let port = self.shell.port();
         let addresses = format!("--listen 127.0.0.1:{port} --metrics-listen 127.0.0.1:0");
-        let gateway = self.shell.start(&format!("tidewater gateway run {addresses} {flags}"));
+        let tidewater = self.binary_of("gateway");
+        let gateway = self.shell.start(&format!("{tidewater} gateway run {addresses} {flags}"));
         self.running.insert("gateway".to_owned(), gateway);
         port
     }
