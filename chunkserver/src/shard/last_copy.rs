@@ -15,6 +15,7 @@ pub(super) fn is_spare(held: &CopyReport, record: &SegmentRecord, waited: Durati
     let wanted = MEMBERS_WANTED.min(usize::from(record.replicas).saturating_sub(1));
     record.epoch >= held.epoch
         && record.member(held.replica).is_none()
+        && !record.recovery.returnable.contains(&held.replica)
         && record.is_served()
         && (record.members.len() >= wanted || waited >= GRACE)
 }
