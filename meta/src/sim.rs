@@ -108,6 +108,7 @@ pub struct SimMeta {
     /// Incremented on each leader change.
     term: u64,
     timeouts: Timeouts,
+    commit_allowance: Millis,
 }
 
 impl From<Waits> for Timeouts {
@@ -200,6 +201,7 @@ impl SimMeta {
             predictor: None,
             term: 0,
             timeouts: Timeouts::from(waits),
+            commit_allowance: 0,
         };
         let uuid = cluster.to_owned();
         meta.apply(now, &Command(Entry::init(uuid, segment_bytes))).expect("the first");
@@ -305,10 +307,17 @@ impl SimMeta {
         }
     }
 
+    /// Sets the time that the leader adds to an activation's timeout, because its commits are slow.
+    pub fn set_commit_allowance(&mut self, allowance: Millis) {
+        self.commit_allowance = allowance;
+    }
+
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
+        let mut timeouts = self.timeouts;
+        timeouts.activation += self.commit_allowance;
         let commands =
-            plan(&mut self.planner, &self.state, &mut self.overview, now, self.timeouts, &|_| None);
+            plan(&mut self.planner, &self.state, &mut self.overview, now, timeouts, &|_| None);
         commands.into_iter().chain(self.cuts.orphans(&self.state, now)).map(Command).collect()
     }
 

@@ -73,7 +73,12 @@ impl World {
                 };
                 let took = self.exchange(Site::Client(client), connection.server, size(&frame));
                 if let Some(took) = took {
-                    let step = Step::Welcomed(identity);
+                    let is_corrupt = self.corrupts_exchange(
+                        Site::Client(client),
+                        connection.server,
+                        size(&frame),
+                    );
+                    let step = if is_corrupt { Step::Refused } else { Step::Welcomed(identity) };
                     self.queue.put(took, Event::Handshake { client, connection, step });
                 }
             }

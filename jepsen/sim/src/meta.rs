@@ -64,6 +64,7 @@ pub(crate) enum Call {
         run: RunId,
         leaving: bool,
         is_sick: bool,
+        shortage: rpc::CpuShortage,
         paused: Vec<ReplicaId>,
         hears: BTreeSet<ServerId>,
         latencies: Vec<(ServerId, u64)>,
@@ -192,6 +193,8 @@ impl World {
 
     pub(crate) fn set_sync_time(&mut self, sync_time: Micros) {
         self.meta.sync_time = sync_time;
+        // A production leader allows four times the duration of its recent commits.
+        self.meta.core.set_commit_allowance(4 * sync_time / MS);
         self.machines.set_commit_time(self.meta.commit_time_max());
     }
 
@@ -234,6 +237,7 @@ impl World {
                 run,
                 leaving,
                 is_sick,
+                shortage,
                 paused,
                 hears,
                 latencies,
@@ -247,6 +251,9 @@ impl World {
                     }
                     if is_sick {
                         core.report_sick_disk(server, now);
+                    }
+                    if shortage != rpc::CpuShortage::None {
+                        core.report_cpu_shortage(server, shortage, now);
                     }
                     let comparison = core.report_logs(server, &logs);
                     if core.is_slow(server) {

@@ -9,7 +9,7 @@ use crate::{
     disk::WriteFault,
     meta::Call,
     mutant::Mutant,
-    net::{FrameFaults, Site},
+    net::{FrameFaults, LinkKey, Site},
     queue::{MS, Micros, SECOND},
     server::End,
     world::{Event, World},
@@ -27,6 +27,8 @@ const EIO: i32 = 5;
 pub(crate) enum Ending {
     Heal(u64),
     Smooth,
+    /// A corrupt frame reaches the other end of this connection.
+    Garbled(LinkKey),
     Cure(ServerId),
     Fast(Site),
     FastDisk(ServerId),
@@ -333,6 +335,7 @@ impl World {
                 self.release_held();
             }
             Ending::Cure(id) => self.cure(id),
+            Ending::Garbled(key) => self.garble(key),
             Ending::Smooth => self.end_frame_faults(),
             Ending::Fast(site) => {
                 self.net.slow.remove(&site);

@@ -19,6 +19,7 @@ use crate::{
     bandwidth::Uplink,
     filters::{Filters, Rule},
     mutant::Mutant,
+    nemesis::Ending,
     queue::{MS, Micros},
     random::Random,
     world::{Event, World},
@@ -291,8 +292,12 @@ impl World {
             _ => frame,
         };
         let way = ends(key, forward);
-        let damaged = self.random.chance(frame_faults.damaged)
-            || self.net.filters.corrupts(way, || size(&frame), &mut self.random);
+        let is_corrupted = self.net.filters.corrupts(way, || size(&frame), &mut self.random);
+        // Without a payload that has checksums of its own, the frame's checksum fails.
+        if is_corrupted && damage(frame.clone(), 0) == frame {
+            return self.queue.put(0, Event::Ends(Ending::Garbled(key)));
+        }
+        let damaged = self.random.chance(frame_faults.damaged) || is_corrupted;
         let frame = if damaged { damage(frame, self.random.bits()) } else { frame };
         if self.random.chance(frame_faults.doubled) {
             let later = self.random.within(MS..100 * MS);
@@ -486,6 +491,16 @@ impl World {
             (Some(Ends::Peer { .. }), Site::Server(from)) => self.link_down(from, key.1, refused),
             _ => {}
         }
+    }
+
+    /// Closes a connection on which a frame could not be decoded.
+    pub(crate) fn garble(&mut self, key: LinkKey) {
+        if let Site::Server(from) = key.0.host()
+            && let Some(shard) = self.servers.get_mut(&key.1).and_then(|s| s.shard())
+        {
+            shard.peer_damaged(PeerShard { server: from, shard: 0 });
+        }
+        self.break_link(key, false);
     }
 
     fn link_down(&mut self, from: ServerId, to: ServerId, refused: bool) {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{
     ids::ServerId,
+    probe::{PADDING_BYTES, THOROUGH_BYTES, THOROUGH_FOR},
     rpc::{self, PathFault},
 };
 
@@ -17,8 +18,6 @@ use crate::{
 
 /// The timeout of a chunkserver's probe, as in production.
 const TIMEOUT: Micros = 900 * MS;
-/// The size of a padded handshake.
-const PADDED_BYTES: usize = 9 << 10;
 
 #[derive(Debug)]
 pub(crate) enum Step {
@@ -32,12 +31,29 @@ pub(crate) enum Step {
 pub(crate) struct Prober {
     running: BTreeSet<ServerId>,
     /// For the next heartbeat.
-    pub(crate) results: Vec<rpc::ProbeResult>,
+    results: Vec<rpc::ProbeResult>,
+    /// Until when probes are thorough, because the shard or a probe has seen corruption.
+    thorough_until: Micros,
+}
+
+impl Prober {
+    /// Adds the finished probes to the shard's `report`, and takes note of the corruption that the shard has seen.
+    pub(crate) fn complete(&mut self, report: &mut rpc::PathReport, now: Micros) {
+        if report.damaged {
+            self.note_corruption(now);
+        }
+        report.results = std::mem::take(&mut self.results);
+    }
+
+    fn note_corruption(&mut self, now: Micros) {
+        self.thorough_until = now + THOROUGH_FOR.as_micros() as Micros;
+    }
 }
 
 impl World {
     /// Draws the duration and the result of a probe that starts now: a new connection, and a large frame each way.
-    fn probe(&mut self, from: Site, to: ServerId) -> (Micros, PathFault) {
+    fn probe(&mut self, server: ServerId, to: ServerId) -> (Micros, PathFault) {
+        let from = Site::Server(server);
         let connecting = self.net.delay(from, &mut self.random)
             + self.net.delay(Site::Server(to), &mut self.random);
         match self.dial(from, to) {
@@ -47,8 +63,13 @@ impl World {
             Ok(()) if connecting < TIMEOUT => {}
             Ok(()) | Err(_) => return (TIMEOUT, PathFault::NoConnection),
         }
-        match self.exchange(from, to, PADDED_BYTES) {
-            Some(took) if connecting + took < TIMEOUT => (connecting + took, PathFault::None),
+        match self.exchange(from, to, PADDING_BYTES) {
+            Some(took) if connecting + took < TIMEOUT => {
+                let is_thorough = self.prober(server).thorough_until > self.queue.now();
+                let bytes = PADDING_BYTES + if is_thorough { THOROUGH_BYTES } else { 0 };
+                let is_corrupt = self.corrupts_exchange(from, to, bytes);
+                (connecting + took, if is_corrupt { PathFault::Corrupt } else { PathFault::None })
+            }
             Some(_) | None => (TIMEOUT, PathFault::NoReply),
         }
     }
@@ -65,6 +86,12 @@ impl World {
             took += self.net.filters.retransmissions(way, || bytes, &mut self.random);
         }
         Some(took)
+    }
+
+    /// Draws whether a `Hello` or its reply, of `bytes` each, is corrupted.
+    pub(crate) fn corrupts_exchange(&mut self, from: Site, to: ServerId, bytes: usize) -> bool {
+        let ways = [(from, Site::Server(to)), (Site::Server(to), from)];
+        ways.into_iter().any(|way| self.net.filters.corrupts(way, || bytes, &mut self.random))
     }
 
     /// Gives the leader the path report of a heartbeat, and sends the orders of its reply.
@@ -94,14 +121,18 @@ impl World {
             Step::Ordered(targets) => {
                 for target in targets {
                     if self.prober(server).running.insert(target) {
-                        let (took, fault) = self.probe(Site::Server(server), target);
+                        let (took, fault) = self.probe(server, target);
                         let step = Step::Finished(target, fault);
                         self.queue.put(took, Event::Probes { server, life, step });
                     }
                 }
             }
             Step::Finished(target, fault) => {
+                let now = self.queue.now();
                 let prober = self.prober(server);
+                if fault == PathFault::Corrupt {
+                    prober.note_corruption(now);
+                }
                 prober.running.remove(&target);
                 prober.results.push(rpc::ProbeResult {
                     server: target.0,

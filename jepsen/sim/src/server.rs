@@ -537,8 +537,10 @@ impl World {
         let latencies = running.process.take_latencies(server.clock.now());
         let run = server.run;
         let leaving = running.leaving;
-        let results = std::mem::take(&mut running.prober.results);
-        let paths = rpc::PathReport { results, ..running.shard.path_report() };
+        let shortage = self.starvation.shortage(Site::Server(id));
+        let mut paths = running.shard.path_report();
+        paths.stalled |= shortage != rpc::CpuShortage::None;
+        running.prober.complete(&mut paths, self.queue.now());
         let logs = running.shard.log_reports();
         let beat = Call::Heartbeat {
             server: id,
@@ -546,6 +548,7 @@ impl World {
             run,
             leaving,
             is_sick,
+            shortage,
             paused: running.shard.paused_replicas(),
             hears,
             latencies,

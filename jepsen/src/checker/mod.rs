@@ -17,6 +17,7 @@
 //! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
 //! | [`reported`] | health names the volume and the server of a request that has waited for 10 s |
 //! | `resumed` | I/O resumes within 15 s of the start and the end of a lasting fault, and attaches within 15 s of its end |
+//! | `diagnosed` | health names the cause of a sick host's lasting fault, and blames no sound link |
 //! | `steady` | INV-LOAD: load alone changes no replica set |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
@@ -26,6 +27,7 @@
 mod agreement;
 mod bounded;
 mod committed;
+mod diagnosed;
 mod durable;
 mod fence;
 mod flushed;
@@ -168,6 +170,8 @@ pub enum Claim {
     ModelDiffers,
     /// A request waited for 10 s, and health did not report it.
     Unreported,
+    /// Health missed the cause of a lasting fault, or blamed a sound part.
+    Misdiagnosed,
     /// Load alone removed a replica or a primary.
     Evicted,
 }
@@ -189,6 +193,7 @@ impl fmt::Display for Claim {
             Self::CopiesDiffer => "the replicas of a segment hold different data",
             Self::ModelDiffers => "the cluster differs from the model of its management",
             Self::Unreported => "health did not report a stuck request",
+            Self::Misdiagnosed => "health did not name the real cause of a fault",
             Self::Evicted => "INV-LOAD: load alone changed a replica set",
             Self::TooLarge => "a process exceeded the memory limit",
         })
@@ -267,7 +272,8 @@ impl fmt::Display for Rank {
     }
 }
 
-/// The names under which [`judge`] gives verdicts. Those of [`reported`], `resumed` and `steady` are part of `progress`.
+/// The names under which [`judge`] gives verdicts. Those of [`reported`], `resumed`, `diagnosed` and `steady` are
+/// part of `progress`.
 pub const CHECKERS: [&str; 14] = [
     "linearizable",
     "durable",
@@ -304,7 +310,12 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, CheckVer
         }
         (verdict, CheckVerdict::Valid) | (_, verdict) => verdict,
     };
-    let further = [reported(events), resumed::resumed(events), steady::steady(events)];
+    let further = [
+        reported(events),
+        resumed::resumed(events),
+        diagnosed::diagnosed(events),
+        steady::steady(events),
+    ];
     let liveness = further.into_iter().fold(progress(events, longest), merge);
     verdicts.push(("progress", liveness));
     if has(Op::State) {

@@ -16,7 +16,7 @@ const RESUME_WITHIN: u64 = 15 * SECOND;
 const STALL_MAX: u64 = 5 * SECOND;
 
 /// The faults under which the leader may be too slow to work around another fault in time.
-fn slows_the_leader(fault: &Bite) -> bool {
+pub(super) fn slows_the_leader(fault: &Bite) -> bool {
     fault.kind() == "slow syncs" || fault.kind() == "starve" && fault.component() == "meta leader"
 }
 

@@ -339,6 +339,9 @@ impl<'c, 'a> Injector<'c, 'a> {
         if let Some(revision) = active.steady_from {
             lasting::record_rebuilds(self.cluster, self.recorder, revision)?;
         }
+        // The end of the run may cut a fault short, before `health` can know its cause.
+        let has_lasted = active.fault.is_lasting && Instant::now() + HIT_TIMEOUT >= active.until;
+        let findings = if has_lasted { self.findings() } else { String::new() };
         let Active { fault, daemons, text, term, rules, client, starvation, mut hits, .. } = active;
         self.harmed.retain(|daemon| !daemons.contains(daemon));
         // A client fault may end while a cluster-wide fault is still active.
@@ -410,7 +413,7 @@ impl<'c, 'a> Injector<'c, 'a> {
             }
             _ => String::new(),
         };
-        self.recorder.nemesis(Op::Heal, format!("{END}{text}{elected}; {hits} hits"));
+        self.recorder.nemesis(Op::Heal, format!("{END}{text}{elected}{findings}; {hits} hits"));
         Ok(())
     }
 

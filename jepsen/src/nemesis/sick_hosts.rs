@@ -18,8 +18,23 @@ const STOPPED: Duration = Duration::from_millis(760);
 const RUNNING: Duration = Duration::from_millis(40);
 /// How long a second failure waits for a recovery to begin. A set cannot recover without a meta leader.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
+/// How long the leader may take to answer `health`.
+const HEALTH_LIMIT: Duration = Duration::from_secs(10);
+/// In the description of a lasting fault's end, precedes the codes that `health` reported just before.
+pub(crate) const FINDINGS: &str = "; health: ";
 
 impl Injector<'_, '_> {
+    /// Lists the codes of the present findings, for the description of a fault's end.
+    pub(super) fn findings(&self) -> String {
+        let report = wait_until("a health report", HEALTH_LIMIT, || {
+            let asked = self.cluster.control().get_health(rpc::Empty {});
+            self.cluster.block_on(asked).map_err(|error| error.to_string())
+        });
+        let groups = report.map(|report| report.groups).unwrap_or_default();
+        let codes: Vec<_> = groups.into_iter().map(|group| group.code).collect();
+        format!("{FINDINGS}{}", codes.join(" "))
+    }
+
     /// Starves the target of `fault`, if it runs.
     pub(super) fn starve(
         &self,

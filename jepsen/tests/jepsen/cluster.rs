@@ -162,6 +162,14 @@ fn management_commands_match_the_model_while_they_and_servers_are_killed() {
     assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "modelled"));
 }
 
+/// The faults are brief, so no checker requires the cluster to work around them in time.
+#[test]
+fn registers_are_linearizable_while_hosts_are_sick() {
+    if has(tidewater_jepsen::net::can_cut()) && has(can_mount()) && has(can_jump().map(drop)) {
+        valid(Workload::Gateway, Nemesis::SickHosts, 12);
+    }
+}
+
 #[test]
 fn wall_clock_faults_cause_no_violation() {
     if !has(can_jump().map(drop)) {

@@ -135,9 +135,12 @@ impl World {
             self.lasting.time_to_resume = Some(self.resume()?);
         }
         self.heal_and_check()?;
-        let findings = |world: &Self| world.meta.core.network_faults(world.queue.now() / MS);
+        let findings = |world: &Self| {
+            let now = world.queue.now() / MS;
+            [world.meta.core.network_faults(now), world.meta.core.starved_servers(now)].concat()
+        };
         if !self.run_until_reached(TIMEOUT, |world| findings(world).is_empty())? {
-            self.fail(format!("NETWORK_FAULT outlasts the repair: {:?}", findings(self)));
+            self.fail(format!("findings outlast the repair: {:?}", findings(self)));
         }
         self.failed()
     }
@@ -278,12 +281,16 @@ impl World {
         }
     }
 
-    /// Requires that no record changes any more, and that `NETWORK_FAULT` names every fault between servers.
+    /// Requires that no record changes any more, that `NETWORK_FAULT` names every fault between servers, and that
+    /// `CPU_STARVED` names every starved server.
     fn check_settled(&mut self) -> Result<(), Failure> {
         let settled = self.meta.records();
         let mut unnamed = self.pairs_to_name();
+        let mut starved = self.starved_servers();
         for _ in 0..QUIET_FOR / SECOND {
             self.endure(SECOND)?;
+            let named = self.named_as_starved();
+            starved.retain(|server| !named.contains(server));
             let records = self.meta.records();
             if let Some((before, after)) = settled.iter().zip(&records).find(|(a, b)| a != b) {
                 self.fail(format!(
@@ -302,6 +309,9 @@ impl World {
             self.failed()?;
         }
         self.require_named(&unnamed);
+        if !starved.is_empty() {
+            self.fail(format!("CPU_STARVED does not name {starved:?}"));
+        }
         self.failed()
     }
 

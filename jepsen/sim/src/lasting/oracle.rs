@@ -60,9 +60,10 @@ impl World {
     /// Whether the volume must be served: each segment has a member with all acknowledged writes that can serve, or can
     /// be placed on one.
     pub(super) fn is_promised(&self) -> bool {
-        // A starved leader cannot tell a failure from its own delay, so it must not act on any.
-        let needs_repair = !self.lasting.is_connected || !self.lasting.impaired.is_empty();
-        if needs_repair && self.starvation.starves(Site::Meta) {
+        // A starved leader cannot tell a partial failure from its own delays. It must notice only deaths.
+        let is_partly_broken =
+            !self.broken_pairs().is_empty() || !self.living().all(|id| self.can_serve(id));
+        if is_partly_broken && self.starvation.starves(Site::Meta) {
             return false;
         }
         let can_be_served = |index| {
@@ -85,6 +86,33 @@ impl World {
         if !findings.is_empty() {
             self.fail(format!("NETWORK_FAULT blames a sound network: {findings:?}"));
         }
+        let mut suspects = self.meta.core.servers_on_probation(self.queue.now() / MS);
+        suspects.retain(|server| !self.lasting.impaired.contains(server));
+        if !suspects.is_empty() {
+            self.fail(format!("the sound {suspects:?} are on probation"));
+        }
+    }
+
+    /// The starved servers whose heartbeats reach the leader.
+    pub(super) fn starved_servers(&self) -> Vec<ServerId> {
+        let is_starved = |&server: &ServerId| {
+            let site = Site::Server(server);
+            self.starvation.starves(site)
+                && self.is_sound(site, Site::Meta)
+                && self.servers[&server].is_up()
+        };
+        self.living().filter(is_starved).collect()
+    }
+
+    /// The servers that `CPU_STARVED` names now. Fails if one of them has enough CPU time.
+    pub(super) fn named_as_starved(&mut self) -> Vec<ServerId> {
+        let findings = self.meta.core.starved_servers(self.queue.now() / MS);
+        let is_named = |&id: &ServerId| findings.iter().any(|(subject, _)| includes(subject, id));
+        let named: Vec<_> = self.servers.keys().copied().filter(is_named).collect();
+        if named.iter().any(|&server| !self.starvation.starves(Site::Server(server))) {
+            self.fail(format!("CPU_STARVED names a sound server: {findings:?}"));
+        }
+        named
     }
 
     /// INV-SUM: corruption in transit is no I/O error while another path exists.
