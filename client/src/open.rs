@@ -48,7 +48,7 @@ pub struct Open {
     pub(crate) excludes_writers: bool,
     pub(crate) expiring: bool,
     /// The number of leading segments that the open waits for. `None` stands for all segments.
-    needed_segments: Option<u32>,
+    pub(crate) needed_segments: Option<u32>,
     pub(crate) intent: Intent,
     pub(crate) conflicts: Conflicts,
     pub(crate) holder: Holder,

@@ -130,6 +130,9 @@ fn run_seed(plan: &RunPlan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Resu
     if args.sick_hosts {
         world.sicken_hosts();
     }
+    if args.early_attaches {
+        world.attach_early();
+    }
     if snapshots {
         world.take_snapshots();
     }
