@@ -123,7 +123,9 @@ impl Probation {
     pub(super) fn standings(&self, heard: usize, now: Millis) -> BTreeMap<ServerId, Standing> {
         let mut all: BTreeMap<_, _> = self.0.iter().map(|(&id, h)| (id, h.standing(now))).collect();
         if 2 * all.values().filter(|standing| standing.is_unstable()).count() > heard {
-            all.values_mut().for_each(|standing| standing.failed_within = None);
+            for standing in all.values_mut() {
+                standing.failed_within = None;
+            }
         }
         all
     }

@@ -135,9 +135,9 @@ mod tests {
             let mut planner = Planner::default();
             let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));
             let copies_at = (0..10_000).step_by(100).find(|&now| {
-                (1..=3).for_each(|id| {
-                    overview.detector.heard(ServerId(id), now, Heartbeat::default())
-                });
+                for id in 1..=3 {
+                    overview.detector.heard(ServerId(id), now, Heartbeat::default());
+                }
                 plan(&mut planner, &log.state, &mut overview, now, timeouts, &|_| None)
                     .iter()
                     .any(to_third)

@@ -311,8 +311,9 @@ pub(crate) fn judge(
     }
     let hears = |server| {
         let alive = !are_dead(server);
-        let (_, silent_for) = detector.heartbeats.last_heard(server, now);
-        detector.beat(server).filter(|_| alive && silent_for < HEARING_TTL).map(|beat| &beat.hears)
+        let (heard, _) = detector.heartbeats.last_heard(server, now);
+        let is_fresh = heard.is_some_and(|at| now < at + HEARING_TTL);
+        detector.beat(server).filter(|_| alive && is_fresh).map(|beat| &beat.hears)
     };
     partition::judge(record, silent, hears, are_dead)
 }

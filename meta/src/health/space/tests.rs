@@ -166,7 +166,7 @@ fn filling_server_is_reported_if_nothing_can_move() {
                 .overview
                 .forecasts
                 .headroom
-                .set_map(Arc::new(load_map(&[0.45; 4], &[[0.0, 0.1]; 6])))
+                .set_map(Arc::new(load_map(&[0.45; 4], &[[0.0, 0.1]; 6])));
         },
     ];
     for (case, obstruct) in obstacles.into_iter().enumerate() {
