@@ -139,7 +139,7 @@ mod tests {
                 for _ in 0..minutes {
                     now += MINUTE;
                     clock.observe(now, (TODAY + now).saturating_add_signed(hours * HOUR.cast_signed()));
-                    prop_assert!(!clock.has_passed(deadline_ms, HOUR) || TODAY + now >= deadline_ms);
+                    prop_assert!(!clock.has_passed(deadline_ms, HOUR) || TODAY + now >= deadline_ms, "INV-CLOCK: a deadline passed early");
                     prop_assert!(!clock.is_misdated(deadline_ms, 10 * HOUR, HOUR));
                 }
             }

@@ -104,7 +104,7 @@ mod tests {
             for now in offsets.into_iter().map(|days| TODAY + days * DAY).chain([TODAY]) {
                 let before = validity;
                 validity = maintain(before, now);
-                prop_assert!(validity.until >= before.until);
+                prop_assert!(validity.until >= before.until, "INV-CLOCK: renewed into the past");
                 prop_assert_eq!(validity.lifetime, LIFETIME);
                 prop_assert!(!validity.is_due(now, 50), "the renewal would repeat");
             }
