@@ -176,7 +176,7 @@ impl Round<'_> {
         match returning.plan(self.arrivals, stuck, questions) {
             Verdict::Continue => {}
             Verdict::Wait => return Vec::new(),
-            Verdict::Return(change) => return vec![change],
+            Verdict::Return(change) => return vec![*change],
         }
         let connectivity =
             Connectivity { world: self.world, members: &self.members, spares, record };

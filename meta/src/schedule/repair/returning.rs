@@ -80,7 +80,7 @@ pub(super) enum Verdict {
     Continue,
     /// The set must not change yet.
     Wait,
-    Return(Command),
+    Return(Box<Command>),
 }
 
 /// The decision for one segment.
@@ -106,7 +106,7 @@ impl Returning<'_> {
             && let Some(change) = self.choose(questions)
             && world.now >= since + GATHER
         {
-            return Verdict::Return(change_set(record, change, reason));
+            return Verdict::Return(Box::new(change_set(record, change, reason)));
         }
         // A learner is no longer returnable. A survivor that has just died still counts as alive, so it must first send
         // another heartbeat.

@@ -253,7 +253,7 @@ fn no_set_returns_to_a_replica_that_may_have_changed() {
                 Command::Retire { segment: segment(0), replica: SECOND, expected_epoch, reason };
             set.0.run(retire).expect("a former member");
         },
-        |set| drop(set.report(ServerId(2), SECOND, true)),
+        |set| assert_eq!(set.report(ServerId(2), SECOND, true), Applied::Done),
         |set| set.restart(2, false),
         |set| set.restart(2, true),
     ];
