@@ -107,7 +107,7 @@ impl Tasks<'_> {
         match if may_fence_silent { settings.silent_holders } else { SilentHolders::Never } {
             // A reader does not need the volume to itself, and a shared writer is no guest that has lost its host.
             SilentHolders::OnDeadHosts => {
-                open.conflicts.take_over_dead = export.mode == Mode::Exclusive
+                open.conflicts.take_over_dead = export.mode == Mode::Exclusive;
             }
             SilentHolders::After(silence) => open = open.take_over_after(silence),
             SilentHolders::Never => {}

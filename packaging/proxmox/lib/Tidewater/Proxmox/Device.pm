@@ -92,8 +92,8 @@ sub activate ($disk, $snapname = undef, $is_destination = 0) {
     my $lock = exclude_others($disk);
     my $failure = attach($disk, $snapname);
     if ($failure && $failure->{code} eq 'Conflict' && $is_destination && !$snapname) {
-        # The destination of an earlier migration may have died.
-        fence_dead_hosts($disk);
+        # The destination of an earlier migration may have died. A silent source may only be cut off from the meta nodes.
+        fence_dead_hosts($disk, spares_source => 1);
         tidewater($disk->scfg, qw(attach announce --expires-in=1m), $disk->volume);
         $failure = attach($disk, $snapname);
         withdraw($disk) if $failure;
@@ -149,11 +149,12 @@ sub active_snapshots ($disk) {
 }
 
 # Ends the attachments that guests on dead hosts have left, which would block the disk for ever. Returns the others.
-sub fence_dead_hosts ($disk) {
+sub fence_dead_hosts ($disk, %options) {
     my @living;
     for my $holder (tidewater($disk->scfg, qw(attach list), $disk->volume)->{items}->@*) {
         my $is_silent = ($holder->{heartbeatAgeSeconds} // 0) >= $SILENCE_SECONDS;
-        if ($is_silent && $holder->{program} =~ m{\Avm/[0-9]+\z}) {
+        my $is_spared = $options{spares_source} && $holder->{handover} ne 'incoming';
+        if ($is_silent && !$is_spared && $holder->{program} =~ m{\Avm/[0-9]+\z}) {
             my ($session) = $holder->{session} =~ m/\A([0-9]+)\z/ or die "invalid session id\n";
             tidewater($disk->scfg, qw(attach detach --yes), $session);
         } else {
