@@ -193,6 +193,13 @@ findings! {
         source: Check(checks::credentials::renewal_failed),
         remedy: "Remove the cause that the message names, such as a read-only TLS directory. The process keeps trying.",
     }
+    /// A gateway or another client of a release before 0.4.0 holds a volume.
+    ClientOutdated = "CLIENT_OUTDATED" {
+        severity: Warning,
+        subject: Host,
+        source: LeaderTask,
+        remedy: "Restart the gateways, mounts and programs on the host with the current release.",
+    }
     /// A host's clock is more than five minutes from that of most hosts, or shows an impossible date.
     ClockWrong = "CLOCK_WRONG" {
         severity: Warning,

@@ -61,6 +61,8 @@ pub(crate) struct Holders {
     temporary: BTreeMap<SnapshotKey, Millis>,
     /// The sessions that have reported lost writes.
     pub(crate) lost_writes: BTreeSet<SessionId>,
+    /// The sessions whose heartbeats come from a release before 0.4.0.
+    pub(crate) outdated: BTreeSet<SessionId>,
     activity: Activity,
 }
 
@@ -161,6 +163,21 @@ impl Holders {
         rows.filter_map(report).collect()
     }
 
+    /// The name and a message for each host with an outdated client.
+    pub(crate) fn outdated_hosts(&self, state: &ClusterState) -> Vec<(String, String)> {
+        let rows = self.outdated.iter().filter_map(|session| state.attachments.get(session));
+        let report = |row: &AttachmentRow| {
+            let Holder { program, host, .. } = &row.holder;
+            let volume = state.volume_name(row.volume);
+            let message = format!(
+                "program {program:?} on host {host:?} is older than release 0.4.0, so the chunkservers may refuse \
+                 its I/O to volume {volume:?}"
+            );
+            (host.clone(), message)
+        };
+        rows.map(report).collect::<BTreeMap<_, _>>().into_iter().collect()
+    }
+
     /// Advice for a caller whom the attachment `row` blocks. `None` unless the attachment is an expiring one or its
     /// holder is silent.
     pub(crate) fn advice(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<String> {
@@ -197,6 +214,7 @@ impl Holders {
             }
         }
         self.lost_writes.retain(|session| state.attachments.contains(session));
+        self.outdated.retain(|session| state.attachments.contains(session));
         let mut expired = Vec::new();
         let mut dead = Vec::new();
         for (&session, &heard) in &self.heard {

@@ -31,6 +31,7 @@ pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &War
         let HolderReview { commands, dead } =
             review(consensus, clients, &clock).await.unwrap_or_default();
         warnings.set(Finding::HolderDead, dead);
+        warnings.set(Finding::ClientOutdated, outdated_clients(consensus, clients));
         warnings.set(Finding::WritesLost, lost_writes(consensus, clients));
         warnings.set(Finding::MountLost, failed_mounts(consensus, clients, MountProblem::Lost));
         warnings
@@ -46,6 +47,11 @@ fn expired_certificates(consensus: &Consensus, clients: &Clients) -> Vec<(String
     let view = consensus.view();
     let holds = |host: &str| view.state.attachments.values().any(|row| row.holder.host == host);
     clients.processes().locked_out((consensus.now(), consensus.wall_ms()), holds)
+}
+
+fn outdated_clients(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {
+    let view = consensus.view();
+    clients.holders().outdated_hosts(&view.state)
 }
 
 fn lost_writes(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {

@@ -66,6 +66,10 @@ async fn send_heartbeats(
         request.resources,
         consensus.now(),
     );
+    // Every client sets this field from release 0.4.0.
+    if !request.takes_probe_orders {
+        clients.holders().outdated.extend(sessions.iter().copied().map(SessionId));
+    }
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());

@@ -9,7 +9,7 @@ use tidewater_proto::{
     header::VERSION,
     link,
     record::ServerAddress,
-    rpc::{self, meta_client::MetaClient},
+    rpc::{self, attachments_client::AttachmentsClient, meta_client::MetaClient},
     transport,
 };
 use tonic::{
@@ -159,4 +159,36 @@ fn a_client_that_would_misread_clones_is_refused() {
     };
     assert_names_remedy(&greet(false));
     assert_eq!(greet(true), "");
+}
+
+#[test]
+fn health_names_the_host_of_an_outdated_client() {
+    let cluster = start(small());
+    let request = rpc::AttachRequest {
+        volume: "v".to_owned(),
+        host: "forgotten".to_owned(),
+        reads_snapshots: true,
+        ..Default::default()
+    };
+    let reply = call(&cluster, async |mut meta| meta.attach(request).await).unwrap();
+    let heartbeats = rpc::SessionHeartbeats {
+        cluster: cluster.status_of(META).unwrap().cluster,
+        sessions: vec![reply.attachment.unwrap().session],
+        ..Default::default()
+    };
+    wait_until("a heartbeat to arrive", HEAL_LIMIT, || {
+        cluster.block_on(async {
+            let address = format!("http://{}", cluster.address(META));
+            let channel = Endpoint::from_shared(address).unwrap().connect_lazy();
+            let sent = AttachmentsClient::new(channel).send_heartbeats(heartbeats.clone()).await;
+            sent.map_err(|status| status.to_string())
+        })
+    })
+    .unwrap();
+    await_output(&cluster, "health", |health| {
+        let mut findings = health["items"].as_array().into_iter().flatten();
+        findings.any(|finding| {
+            finding["code"] == "CLIENT_OUTDATED" && finding["subject"] == "forgotten"
+        })
+    });
 }
