@@ -19,13 +19,17 @@ use std::{
 use tidewater_proto::{file_system::CopyOnWrite, geometry::CHUNK_BYTES, rpc::LowFileSystem};
 
 use super::{
-    Ballast, Store, StoreConfig, catalog::CatalogError, device::LOW_BYTES, full_disks::FullDisks,
+    Ballast, Store, StoreConfig, catalog::CatalogError, device::LOW_BYTES,
+    disk::overwrites_need_space, full_disks::FullDisks,
 };
 
 /// New chunks leave this much of the data directory's file system to the catalog, plus 1/[`CATALOG_SHARE`] of the
 /// slot files for its compactions.
 const CATALOG_BYTES: u64 = 64 << 20;
 const CATALOG_SHARE: u64 = 256;
+/// If overwrites of the journal need space, clients' writes wait with less than this left. Otherwise they would be stuck in
+/// the log, where reads of their blocks wait for them. The rest of the space is for changes of epoch.
+const JOURNAL_RESERVE_BYTES: u64 = 16 << 20;
 const PERIOD: Duration = Duration::from_millis(100);
 const PERIODS_PER_REFILL: u64 = 50;
 /// How long the catalog may refuse writes although there is space, before it is reopened. RocksDB looks for space every 5 s.
@@ -43,6 +47,8 @@ pub(crate) struct HostSpace {
     shortfall: AtomicU64,
     /// The free space of the data directory's file system at the last measurement.
     journal_free_bytes: AtomicU64,
+    /// See [`JOURNAL_RESERVE_BYTES`].
+    is_journal_at_reserve: AtomicBool,
     pub(crate) full: FullDisks,
     /// Whether [`watch`](Self::watch) runs. Start-up and shutdown must not wait for space.
     is_watched: AtomicBool,
@@ -66,6 +72,26 @@ impl HostSpace {
     /// The slots of configured capacity for which the file systems had no space at the last measurement.
     pub(super) fn shortfall(&self) -> u64 {
         self.shortfall.load(Relaxed)
+    }
+
+    /// Whether clients' writes must wait, because the journal's file system is about to refuse overwrites.
+    pub(super) fn is_journal_at_reserve(&self) -> bool {
+        self.is_journal_at_reserve.load(Relaxed)
+    }
+
+    fn check_journal_reserve(&self, store: &Store, ballast: &Ballast) {
+        let is_low = || ballast.free_bytes().is_some_and(|free| free < JOURNAL_RESERVE_BYTES);
+        let is_at_reserve = self.is_copy_on_write("journal")
+            && is_low()
+            && overwrites_need_space(&store.config.dir.join("journal"));
+        if is_at_reserve {
+            ballast.release_for_slots();
+        }
+        let is_at_reserve = is_at_reserve && is_low();
+        self.is_journal_at_reserve.store(is_at_reserve, Relaxed);
+        if is_at_reserve {
+            self.full.note("journal");
+        }
     }
 
     pub(crate) fn is_copy_on_write(&self, disk: &str) -> bool {
@@ -123,6 +149,7 @@ impl HostSpace {
             if store.is_host_full() || !self.full.names().is_empty() {
                 ballast.release_for_slots();
             }
+            self.check_journal_reserve(store, ballast);
             self.measure(store);
             thread::sleep(PERIOD);
         }

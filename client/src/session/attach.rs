@@ -44,6 +44,9 @@ use crate::{
     throttle::Throttle,
 };
 
+/// Reads may exceed the queue depth by 1/N.
+pub(super) const READ_RESERVE_SHARE: usize = 8;
+
 /// Interval between detach requests while cancelling an attach.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,6 +134,8 @@ pub(super) struct Session<D: Dial> {
     pub(super) router: Rc<Router<D>>,
     /// One permit for each operation in flight.
     pub(super) slots: Semaphore,
+    /// Further permits for reads, which must continue while writes that wait for space hold all `slots`.
+    pub(super) read_reserve: Semaphore,
     pub(super) throttle: Rc<Throttle>,
     /// `None` for a plain volume, for the ancestors of a clone, and for a session that copies ciphertext.
     pub(super) cipher: Option<Arc<Xts>>,
@@ -250,6 +255,7 @@ impl<D: Dial> Session<D> {
             lock,
             router,
             slots,
+            read_reserve: Semaphore::new(options.io.queue_depth / READ_RESERVE_SHARE),
             throttle,
             cipher,
             loss,

@@ -371,6 +371,24 @@ async fn a_queued_operation_waits_at_most_the_operation_timeout() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
+async fn a_read_overtakes_stalled_writes_that_fill_the_queue() {
+    let sim = Sim::new();
+    let volume = sim.open_placed(1, Open::exclusive().queue_depth(8)).await;
+    sim.fake.world().faults = vec![Fault::Ignore; 8];
+    let writes =
+        futures::future::select_all((1..=9).map(|n| Box::pin(write(&volume, n * 4096, 2))));
+    let read = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        volume.submit(Io::Read { offset: 0, len: 4096 }).await
+    };
+    tokio::select! {
+        biased;
+        _ = writes => panic!("the read has waited for a write"),
+        done = read => drop(done.expect("read")),
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_overloaded_server_receives_no_duplicate_requests() {
     let sim = Sim::new();
     let volume = sim.open_placed(8, Open::exclusive()).await;

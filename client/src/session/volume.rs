@@ -130,6 +130,8 @@ impl<D: Dial> LocalVolume<D> {
             let volume = Self { layer, unflushed, resume_file: None };
             // The queue is fair, so earlier requests finish first. Later ones wait, and then find the session ended.
             let _drained = volume.session.slots.acquire_many(queue_depth as u32).await;
+            let reserve = queue_depth / super::attach::READ_RESERVE_SHARE;
+            let _reads = volume.session.read_reserve.acquire_many(reserve as u32).await;
             if let Err(error) = Box::pin(volume.close()).await {
                 tracing::warn!(volume = %lock.volume, %error, "cannot hand the volume over cleanly");
             }
@@ -241,7 +243,15 @@ impl<D: Dial> LocalVolume<D> {
                 slot
             } else {
                 // Bound the queue wait, or the timeouts of stalled operations ahead would add up.
-                let slot = timeout(self.io_timeout(), self.session.slots.acquire()).await;
+                let is_read = matches!(io, Io::Read { .. } | Io::Extents { .. });
+                let queued = Box::pin(async {
+                    tokio::select! {
+                        biased;
+                        slot = self.session.slots.acquire() => slot,
+                        slot = self.session.read_reserve.acquire(), if is_read => slot,
+                    }
+                });
+                let slot = timeout(self.io_timeout(), queued).await;
                 let Ok(slot) = slot else {
                     self.stats().record(op, len, started.elapsed(), false);
                     return Err(BlockError::refused(Kind::TimedOut, offset, len));

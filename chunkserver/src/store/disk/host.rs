@@ -1,6 +1,10 @@
 //! Checks that the host file system overwrites in place and can preallocate.
 
-use std::{fs::File, io, path::Path};
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+};
 
 use rustix::{
     fs::{FallocateFlags, IFlags},
@@ -13,6 +17,25 @@ fn copy_on_write(file: &File, path: &Path) -> Option<IFlags> {
     let is_btrfs = CopyOnWrite::of(path) == Some(CopyOnWrite::Btrfs);
     let flags = is_btrfs.then(|| rustix::fs::ioctl_getflags(file))?.ok()?;
     (!flags.contains(IFlags::NOCOW)).then_some(flags)
+}
+
+/// Whether overwriting the files in `directory` takes free space.
+pub(in crate::store) fn overwrites_need_space(directory: &Path) -> bool {
+    let is_copied = |path: &Path| {
+        File::open(path).is_ok_and(|file| {
+            copy_on_write(&file, path).is_some()
+                || super::shared_extents::has_any(&file).unwrap_or(false)
+        })
+    };
+    match CopyOnWrite::of(directory) {
+        None => false,
+        Some(CopyOnWrite::Zfs | CopyOnWrite::Bcachefs) => true,
+        Some(CopyOnWrite::Btrfs) => fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|file| is_copied(&file.path())),
+    }
 }
 
 /// Sets NOCOW on btrfs. The attribute takes effect only on an empty file.
@@ -88,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_on_write_is_disabled_on_btrfs() {
+    fn copy_on_write_is_disabled_on_btrfs_until_blocks_are_shared() {
         let script = "truncate -s 128M image && mkfs.btrfs -q image && mount -o loop image m";
         let Some(btrfs) = Mounted::by(script) else { return };
         let file = btrfs.create();
@@ -96,5 +119,16 @@ mod tests {
         assert!(copy_on_write(&file, &path).is_some());
         disable_copy_on_write(&file, &path).unwrap();
         assert!(copy_on_write(&file, &path).is_none());
+
+        let directory = path.parent().unwrap();
+        fs::write(&path, vec![1; 1 << 20]).and_then(|()| file.sync_all()).unwrap();
+        assert!(!overwrites_need_space(directory));
+        let mut snapshot = Command::new("btrfs");
+        snapshot
+            .args(["-q", "subvolume", "snapshot", "-r", ".", "snapshot"])
+            .current_dir(directory);
+        assert!(snapshot.status().unwrap().success());
+        assert!(super::super::shared_extents::has_any(&file).unwrap());
+        assert!(overwrites_need_space(directory));
     }
 }

@@ -2,6 +2,7 @@
 
 mod host;
 mod real;
+mod shared_extents;
 mod sim;
 mod uring_write;
 
@@ -16,6 +17,7 @@ use std::{
 
 use rustix::io::Errno;
 
+pub(super) use host::overwrites_need_space;
 pub use real::RealDisk;
 pub(crate) use sim::Tick;
 pub use sim::{Keep, SimClock, SimDisk};

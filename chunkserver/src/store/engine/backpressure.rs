@@ -44,6 +44,8 @@ impl<'a> Backpressure<'a> {
         self.contents.overlay_fill() < 1.0
             && self.journal.retention().has_room()
             && self.journal.retention().can_reappend(Reserve::All)
+            && !self.journal.lacks_space()
+            && !self.contents.store.host.is_journal_at_reserve()
             && !self.destaging.is_overdrawn()
             && !self.destaging.has_failed()
     }

@@ -40,7 +40,9 @@ pub(crate) struct Journal {
     totals: WriteTotals,
     /// The longest delay of a batch that has not been reported yet.
     longest_delay: Duration,
-    /// The writer waits for space on the file system.
+    /// The file system has refused the writer's last batch.
+    lacks_space: bool,
+    /// The writer waits for [`resume`](Self::resume).
     is_refused: bool,
 }
 
@@ -59,6 +61,7 @@ impl Journal {
             inbox,
             totals,
             longest_delay: Duration::ZERO,
+            lacks_space: false,
             is_refused: false,
         }
     }
@@ -121,6 +124,7 @@ impl Journal {
         contents: &Contents,
         destaging: &mut Destaging,
     ) -> Ticket {
+        self.lacks_space = false;
         let durable = self.retention.written(written);
         if self.retention.has_carried() {
             self.release(contents, destaging);
@@ -130,7 +134,12 @@ impl Journal {
 
     /// Records that the file system had no space for a batch.
     pub(super) fn refused(&mut self) {
+        self.lacks_space = true;
         self.is_refused = true;
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space
     }
 
     /// Lets the writer repeat a [refused](Self::refused) batch.
