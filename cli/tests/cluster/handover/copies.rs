@@ -7,7 +7,7 @@ use std::{
     thread,
 };
 
-use tidewater_cli::nbd_client::NbdClient;
+use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::HandoverStage as Stage;
 
