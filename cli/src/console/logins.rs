@@ -5,7 +5,7 @@ use std::{
     fs::Permissions,
     os::unix::fs::PermissionsExt as _,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -35,6 +35,8 @@ pub(super) struct Login {
     pub(super) user: String,
     /// By the wall clock, which also runs while the machine is suspended.
     expires: SystemTime,
+    /// Also ends the login if the wall clock is set back.
+    deadline: Instant,
     key: Draft,
     /// Absent in a cluster without TLS.
     certificate: Option<rpc::CertificateChain>,
@@ -50,7 +52,7 @@ impl Login {
             }
             _ => true,
         };
-        is_accepted && SystemTime::now() < self.expires
+        is_accepted && SystemTime::now() < self.expires && Instant::now() < self.deadline
     }
 
     /// Writes a private TLS directory for one command. Between commands, the key is only in memory.
@@ -83,7 +85,8 @@ impl Logins {
         let rpc::ConsoleLogin { user, lifetime_ms, certificate } =
             cluster.redeem_login_link(request).await.map_err(refusal)?;
         let expires = SystemTime::now() + Duration::from_millis(lifetime_ms);
-        let login = Login { user, expires, key, certificate };
+        let deadline = Instant::now() + Duration::from_millis(lifetime_ms);
+        let login = Login { user, expires, deadline, key, certificate };
 
         let token = hex::encode(rand::random::<[u8; 32]>());
         let mut logins = self.lock();
