@@ -152,7 +152,7 @@ fn fault_rules_affect_only_their_file_class_and_count_hits() {
             Access::Write => file.write_all_at(&[1; SECTOR], 0),
             Access::Read => file.read_exact_at(&mut [0; 1], 0),
             Access::Sync => file.sync_all(),
-            Access::Grow | Access::ReadDevice(_) | Access::WriteDevice(_) => {
+            Access::Grow | Access::Overwrite | Access::ReadDevice(_) | Access::WriteDevice(_) => {
                 unreachable!("not among the cases")
             }
         };
