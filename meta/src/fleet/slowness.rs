@@ -11,7 +11,8 @@
 //! time stays marked.
 //!
 //! A sick disk marks its server without a comparison. Such a server need not be faster than an unmarked one to recover,
-//! and its earlier marks count for ten minutes only.
+//! and its earlier marks count for ten minutes only. A lasting shortage of CPU time has the same effect, unless half of the
+//! servers share it.
 
 use std::{
     cmp::Reverse,
@@ -21,6 +22,7 @@ use std::{
 use tidewater_proto::{
     ids::ServerId,
     numeric::{Backoff, Rank, percentile},
+    rpc::CpuShortage,
 };
 
 use crate::{
@@ -135,8 +137,13 @@ impl Tiers {
             tiers.entry(row.tier()).or_default().insert(row.id);
         }
         let mut changes = Vec::new();
+        // A starved server's latencies look sound, because it measures them only while it runs.
+        let is_starved = |id: ServerId| servers[id].speed.cpu_shortage == CpuShortage::Lasting;
+        let are_few_starved =
+            2 * servers.iter().filter(|&(id, _)| is_starved(id)).count() < servers.iter().count();
+        let is_sick = |id: ServerId| servers[id].disks.is_sick || are_few_starved && is_starved(id);
         // If every server is sick, their work has nowhere to go.
-        let marks_sick = limits.after > 0 && servers.live().any(|id| !servers[id].disks.is_sick);
+        let marks_sick = limits.after > 0 && servers.live().any(|id| !is_sick(id));
         for (tier, peers) in tiers {
             let alive: BTreeSet<_> = servers.live().filter(|id| peers.contains(id)).collect();
             let mut marked: BTreeSet<_> =
@@ -148,7 +155,7 @@ impl Tiers {
                 edges = alive.iter().map(|&id| Edge::new(id, id, 0)).collect();
             }
             let slowness = self.0.entry(tier).or_default();
-            for &id in peers.iter().filter(|&&id| servers[id].disks.is_sick) {
+            for &id in peers.iter().filter(|&&id| is_sick(id)) {
                 let is_new_mark = marks_sick && marked.insert(id);
                 changes.extend(is_new_mark.then_some((id, true)));
                 if marked.contains(&id) {

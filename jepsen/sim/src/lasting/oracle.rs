@@ -194,7 +194,7 @@ impl World {
         }
         // One host that explains all the faults must be a subject by itself.
         let explains_all = |&server: &ServerId| {
-            broken.len() > 1
+            self.pairs_to_name().len() > 1
                 && self.is_unreachable(server)
                 && broken.iter().all(|&(a, b)| a == server || b == server)
         };

@@ -127,8 +127,11 @@ impl<'a> MemberPlanner<'a> {
         };
         let live = |m: &&Member| m.replica != record.primary && !self.world.is_down(m);
         let dead = self.world.is_down(&record.primary_member());
-        // Members that cannot reach each other would pass the primary back and forth.
-        let may_help = |m: &&Member| dead || self.world.may_lead(record, m.server);
+        // Members that cannot reach each other would pass the primary back and forth, as would members with sick disks.
+        let may_help = |m: &&Member| {
+            dead || self.world.may_lead(record, m.server)
+                && !self.world.servers[m.server].disks.is_sick
+        };
         record.members.iter().filter(live).filter(may_help).min_by_key(rank).map(|m| m.replica)
     }
 
@@ -162,12 +165,22 @@ impl<'a> MemberPlanner<'a> {
             let change = SetChange::Remove { replica: learner.replica };
             return Some(change_set(record, change, "learner's server is slow or drained"));
         }
+        let is_sick = |id: ServerId| self.world.servers[id].disks.is_sick;
+        let works = |m: &&Member| {
+            self.world.liveness(m.server) == Liveness::Alive
+                && !is_sick(m.server)
+                && !self.world.is_paused(m)
+        };
+        // An activation needs every member's disk, so a sick member cannot wait for it in order to leave.
+        let blocks_activation = |server| {
+            is_sick(server) && record.members.iter().filter(works).count() >= record.floor.into()
+        };
         let may_leave = |server| {
-            record.is_active() && self.world.live_members(record) > kept(self.world, record, server)
+            (record.is_active() || blocks_activation(server))
+                && self.world.live_members(record) > kept(self.world, record, server)
         };
         let slow = |m: &&Member| self.world.is_slow(m.server);
         let primary = record.primary_member().server;
-        let is_sick = |id: ServerId| self.world.servers[id].disks.is_sick;
         if self.world.is_slow(primary) {
             // A server that is merely slow is still better than a sick one.
             let is_better = |id| !self.world.is_slow(id) || is_sick(primary) && !is_sick(id);
@@ -183,8 +196,7 @@ impl<'a> MemberPlanner<'a> {
             } else {
                 SetChange::Handover { to }
             };
-            return record
-                .is_active()
+            return (record.is_active() || may_leave(primary))
                 .then(|| change_set(record, change, "primary's server is slow"));
         }
         let member = record.members.iter().find(|m| slow(m) && may_leave(m.server))?;

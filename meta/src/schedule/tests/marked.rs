@@ -272,3 +272,58 @@ fn sick_server_is_marked_at_once_and_cleared_after_the_hold() {
         assert_eq!(changed, if expected { vec![0, 3 * hold] } else { vec![] }, "{sick} of {count}");
     }
 }
+
+#[test]
+fn a_server_stays_marked_while_it_lacks_cpu_time_unless_half_of_the_servers_do() {
+    use tidewater_proto::rpc::CpuShortage::{Brief, Lasting};
+    for (starved, shortage, expected) in
+        [(1, Lasting, true), (1, Brief, false), (2, Lasting, false)]
+    {
+        let hold = TIMEOUTS.slow.hold;
+        let changed = mark_changes(&mut Log::new(4), 4 * hold, |id, now| {
+            let mut beat = measuring(&[(id.0, 900)]);
+            if id.0 <= starved && now <= 2 * hold {
+                beat.health.set_cpu_shortage(shortage);
+            }
+            beat
+        });
+        assert_eq!(
+            changed,
+            if expected { vec![0, 3 * hold] } else { vec![] },
+            "{starved}: {shortage:?}"
+        );
+    }
+}
+
+/// The changes to an inactive set of three, over two activation timeouts, while the given servers have sick disks.
+fn changes_while_inactive(sick: &[u64]) -> Vec<SetChange> {
+    let mut log = Log::new(3);
+    log.state.put_segment(SegmentRecord { active: None, ..record(&[1, 2, 3]) });
+    let mut planner = Planner::default();
+    let mut overview = Overview::new(TIMEOUTS.dead_after, 0);
+    for now in (0..2 * TIMEOUTS.activation).step_by(100) {
+        for &id in log.state.servers.keys() {
+            let mut beat = Heartbeat::default();
+            if sick.contains(&id.0) {
+                beat.health.sick_disks.push(tidewater_proto::rpc::SickDisk::default());
+            }
+            overview.detector.heard(id, now, beat);
+        }
+        let plan = plan::plan(&mut planner, &log.state, &mut overview, now, TIMEOUTS, &|_| None);
+        let changes = changes(&plan);
+        if !changes.is_empty() {
+            return changes;
+        }
+        for command in plan {
+            log.run(command).expect("applied");
+        }
+    }
+    Vec::new()
+}
+
+#[test]
+fn a_sick_member_leaves_a_set_whose_activation_it_blocks() {
+    assert_eq!(changes_while_inactive(&[3]), [SetChange::Remove { replica: ReplicaId(3) }]);
+    assert_eq!(changes_while_inactive(&[1]), [SetChange::Replace { to: ReplicaId(2) }]);
+    assert_eq!(changes_while_inactive(&[1, 2, 3]), [], "no other primary could activate");
+}
