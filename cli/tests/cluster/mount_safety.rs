@@ -71,7 +71,7 @@ END",
     let _abort = AbortOnFailure(&shell);
     // Only the second `unshare` enters the mount namespace, so that no process outside the container keeps it.
     let container =
-        shell.start("unshare --pid --fork --kill-child unshare --mount --mount-proc sh -e init");
+        shell.start("env -u TIDEWATER_PARENT unshare --pid --fork --kill-child unshare --mount --mount-proc sh -e init");
     shell.await_code("test -e ready", 0);
     let pid = container.pid();
     let init = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).expect("listed");
