@@ -91,7 +91,8 @@ fn the_search_finds_a_return_after_the_set_has_served() {
 #[test]
 fn the_search_finds_a_return_to_a_learner_of_the_survivor() {
     let scenario = returns::with_a_former_member_as_learner();
-    assert_found_in(scenario, Bug::ReturnToLearner, "INV-LOG", InterleavedHistory::check);
+    // The learner's commit point makes the old primary acknowledge a write that only its own disk has.
+    assert_found_in(scenario, Bug::ReturnToLearner, "INV-FLOOR", InterleavedHistory::check);
 }
 
 #[test]
