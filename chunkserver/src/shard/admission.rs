@@ -109,6 +109,12 @@ impl Admission {
         slow.or_else(|| self.queue.pop_if(|| pressure.room()))
     }
 
+    /// Takes a queued write while the store waits for space. The caller refuses it, so that its client can give it up.
+    pub(super) fn reject(&mut self, pressure: &Backpressure<'_>) -> Option<RequestId> {
+        let waits = || pressure.waits_for_space();
+        self.slow.pop_if(waits).or_else(|| self.queue.pop_if(waits)).map(|(id, _)| id)
+    }
+
     /// Stops tracking a replica that the shard no longer runs.
     pub(super) fn forget(&mut self, id: ReplicaId) {
         self.oldest_uncommitted.remove(&id);

@@ -146,7 +146,7 @@ impl HostSpace {
             {
                 tracing::debug!(%error, "cannot allocate the ballast file");
             }
-            if store.is_host_full() || !self.full.names().is_empty() {
+            if store.is_host_full() || !self.full.is_empty() {
                 ballast.release_for_slots();
             }
             self.check_journal_reserve(store, ballast);

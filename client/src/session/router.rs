@@ -44,6 +44,7 @@ use crate::{
     open::{Holder, Open},
     retry::{Action, Class, End, Event, Retry},
     stats::VolumeStats,
+    throttle,
 };
 
 /// Interval between checks for timed-out attempts.
@@ -228,6 +229,7 @@ impl<D: Dial> Router<D> {
         // The target of the last attempt, and the resends to it that were left out.
         let mut target = None;
         let mut skipped = 0;
+        let mut busy_replies = 0;
         loop {
             let event = match &action {
                 Action::Send { server, epoch } => {
@@ -268,6 +270,18 @@ impl<D: Dial> Router<D> {
                 if event == Event::Answered { 0 } else { self.random.borrow_mut().next_u64() };
             if self.needs_reserve(&event, &frame) {
                 retry.wait_for_space();
+            }
+            if event == Event::Refused(Refusal::Busy) {
+                busy_replies += 1;
+                // No attempt can still take effect. The writes of a dead client would otherwise keep its successor out
+                // for as long as a server waits for space.
+                if busy_replies == retry.tries() - skipped && throttle::is_abandoned() {
+                    action = Action::Finish(End::Failed {
+                        kind: Kind::Closed,
+                        outcome: Outcome::NotApplied,
+                    });
+                    continue;
+                }
             }
             action = retry.step(event, jitter);
             let over = !matches!(action, Action::Finish(_)) && began.elapsed() >= self.io_timeout;

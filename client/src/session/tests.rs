@@ -389,6 +389,19 @@ async fn a_read_overtakes_stalled_writes_that_fill_the_queue() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
+async fn an_abandoned_write_is_dropped_only_if_every_attempt_was_refused_as_busy() {
+    let sim = Sim::new();
+    let volume = sim.open_placed(1, Open::exclusive()).await;
+    crate::throttle::abandon(async {
+        sim.fake.world().faults = vec![Fault::Busy];
+        assert_eq!(write(&volume, 0, 2).await.expect_err("dropped").kind, Kind::Closed);
+        sim.fake.world().faults = vec![Fault::Ignore, Fault::Busy, Fault::Ignore];
+        write(&volume, 0, 3).await.expect("an unanswered attempt could still take effect");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_overloaded_server_receives_no_duplicate_requests() {
     let sim = Sim::new();
     let volume = sim.open_placed(8, Open::exclusive()).await;

@@ -278,7 +278,11 @@ impl<D: Dial> LocalVolume<D> {
             if op != Op::Flush {
                 self.session.lock.last_request.set(finished);
             }
-            self.stats().record(op, len, finished - started, result.is_ok());
+            let is_dropped = result.as_ref().is_err_and(|error| error.kind == Kind::Closed)
+                && crate::throttle::is_abandoned();
+            if !is_dropped {
+                self.stats().record(op, len, finished - started, result.is_ok());
+            }
             result
         }
     }

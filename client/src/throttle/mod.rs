@@ -29,9 +29,14 @@ tokio::task_local! {
 }
 
 /// Drives `requests` whose caller has gone. Those that wait for a limit fail when they reach the head of the queue,
-/// and are not charged. Those that have started run to their end.
+/// and are not charged. Those that servers have only refused as busy fail too. The others run to their end.
 pub(crate) async fn abandon(requests: impl Future<Output = ()>) {
     ABANDONED.scope((), requests).await;
+}
+
+/// Whether the caller of the running request has [gone](abandon).
+pub(crate) fn is_abandoned() -> bool {
+    ABANDONED.try_with(|()| ()).is_ok()
 }
 
 /// A first-come, first-served queue in front of a [`Limiter`]. The callers' queue depths bound its length.
@@ -125,7 +130,7 @@ impl Throttle {
     pub(crate) async fn wait(&self, bytes: u64) -> bool {
         let _waiting = Waiting::new(self);
         let _turn = self.turn.acquire().await;
-        let is_wanted = || ABANDONED.try_with(|()| ()).is_err();
+        let is_wanted = || !is_abandoned();
         while is_wanted()
             && !self.lifted.is_cancelled()
             && !self.fenced.load(Ordering::Relaxed)

@@ -325,9 +325,11 @@ impl Shard {
             }
             _ => false,
         };
-        if replica.is_some_and(|r| {
-            self.admission.is_throttled(r, &self.store.backpressure(), &self.local)
-        }) {
+        if self.store.backpressure().waits_for_space()
+            || replica.is_some_and(|r| {
+                self.admission.is_throttled(r, &self.store.backpressure(), &self.local)
+            })
+        {
             self.reply(id, Reply::Refused(Refusal::Busy));
         } else if !is_slow && !self.admission.must_queue(&self.store.backpressure()) {
             self.serve(id, request);
@@ -344,6 +346,10 @@ impl Shard {
                 self.stats.telemetry.delayed(open.segment.volume, waited);
             }
             self.serve(id, request);
+            self.drain();
+        }
+        while let Some(id) = self.admission.reject(&self.store.backpressure()) {
+            self.reply(id, Reply::Refused(Refusal::Busy));
             self.drain();
         }
     }

@@ -368,17 +368,12 @@ mod tests {
         let catalog = RocksCatalog::open(dir.path())?;
         let put = |key: &[u8]| catalog.write(vec![(key.to_vec(), Some(b"1".to_vec()))]);
         put(b"a")?;
-        // Opening a database writes the name of its new manifest to such a file.
-        let links: Vec<_> = (1..100).map(|n| dir.path().join(format!("{n:06}.dbtmp"))).collect();
-        for link in &links {
-            std::os::unix::fs::symlink("/dev/full", link).expect("linked");
-        }
+        // A writable database restores a missing `IDENTITY` through this temporary file, which it removes after an error.
+        fs::remove_file(dir.path().join("IDENTITY")).expect("removed");
+        std::os::unix::fs::symlink("/dev/full", dir.path().join("000000.dbtmp")).expect("linked");
         catalog.reopen()?;
         assert!(put(b"b").is_err_and(|error| error.lacks_space()));
         assert_eq!((catalog.get(b"a")?, catalog.get(b"b")?), (Some(b"1".to_vec()), None));
-        for link in &links {
-            fs::remove_file(link).ok();
-        }
         catalog.reopen()?;
         put(b"b")?;
         assert!(catalog.get(b"a")?.is_some() && catalog.get(b"b")?.is_some());

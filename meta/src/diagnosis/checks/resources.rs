@@ -2,7 +2,6 @@
 
 use tidewater_proto::{rpc::ProcessResources, units::ByteSize};
 
-use super::servers::disk_problem;
 use crate::{
     diagnosis::{Observations, Problem},
     state::ClusterState,
@@ -82,7 +81,7 @@ pub(crate) fn low_file_systems(state: &ClusterState, observed: &Observations) ->
             };
             let message =
                 format!("the file system has {} MiB left, {danger}", low.free_bytes >> 20);
-            found.push(disk_problem(state, server, &low.device, &message));
+            found.push((format!("{server}/{}", low.device), message));
         }
     }
     for (node, health) in observed.meta_reports() {

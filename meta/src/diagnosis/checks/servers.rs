@@ -76,22 +76,11 @@ pub(crate) fn volumes_on(state: &ClusterState, server: ServerId) -> Vec<VolumeId
     std::iter::successors(from(VolumeId(0)), |last| from(VolumeId(last.0 + 1))).collect()
 }
 
-/// Describes a disk's problem together with the disk's host.
-pub(super) fn disk_problem(
-    state: &ClusterState,
-    server: ServerId,
-    disk: &str,
-    problem: &str,
-) -> Problem {
-    let host = state.servers.get(&server).map_or("", |row| &row.topology.host);
-    (format!("{server}/{disk}"), format!("on host {host}, {problem}"))
-}
-
 pub(crate) fn full_disks(state: &ClusterState, observed: &Observations) -> Vec<Problem> {
     let mut found = Vec::new();
     for (server, health) in observed.server_reports(state) {
         let full = health.sick_disks.iter().filter(|disk| health.full_disks.contains(&disk.name));
-        found.extend(full.map(|disk| disk_problem(state, server, &disk.name, &disk.reason)));
+        found.extend(full.map(|disk| (format!("{server}/{}", disk.name), disk.reason.clone())));
     }
     found
 }
@@ -104,7 +93,7 @@ pub(crate) fn sick_devices(state: &ClusterState, observed: &Observations) -> Vec
         let paused = health.paused_devices.iter().filter(|disk| !is_sick(&disk.name));
         let sick = health.sick_disks.iter().filter(|disk| !health.full_disks.contains(&disk.name));
         for disk in sick.chain(paused) {
-            found.push(disk_problem(state, server, &disk.name, &disk.reason));
+            found.push((format!("{server}/{}", disk.name), disk.reason.clone()));
         }
     }
     found

@@ -283,7 +283,7 @@ fn process_reports_raise_their_findings_in_a_stable_order() {
 }
 
 #[test]
-fn a_full_copy_on_write_disk_is_named_with_its_host_and_not_as_sick() {
+fn a_full_copy_on_write_disk_is_reported_as_full_and_not_as_sick() {
     let name = "journal".to_owned();
     let health = rpc::ProcessHealth {
         sick_disks: vec![rpc::SickDisk { name: name.clone(), reason: "it is full".into() }],
@@ -293,9 +293,7 @@ fn a_full_copy_on_write_disk_is_named_with_its_host_and_not_as_sick() {
         ..Default::default()
     };
     let raised = run_checks(&observations(&health));
-    let state = world(1, &["v"]).state;
-    let host = &state.servers.values().next().expect("one server").topology.host;
-    let expected = ("s1/journal".to_owned(), format!("on host {host}, it is full"));
+    let expected = ("s1/journal".to_owned(), "it is full".to_owned());
     assert_eq!(raised[&Finding::FileSystemFull][..], [expected]);
     assert!(raised[&Finding::FileSystemLow][0].1.ends_with("even overwrites will wait"));
     assert!(!raised.contains_key(&Finding::DeviceSick));
