@@ -86,8 +86,28 @@ impl<'a> Cuts<'a> {
         })
     }
 
-    /// Whether a wrong clock may have caused some of the volume's `snapshots`, which must then not displace the oldest
-    /// ones (INV-CLOCK). A volume that is near its limit of snapshots has no room for such doubts.
+    /// Extends `rules` while they keep snapshots that a wrong clock may have caused, so that those displace no others
+    /// (INV-CLOCK). A volume that is near its limit of snapshots has no room for that.
+    fn allowing_for_clocks(
+        &self,
+        volume: VolumeId,
+        snapshots: &[(SnapshotKey, &SnapshotRow)],
+        rules: KeepRules,
+        zone: &Zone,
+    ) -> KeepRules {
+        if !self.has_suspect_dates(volume, snapshots)
+            || self.state.snapshots.of(volume).count() as u64 > KEPT_MAX
+        {
+            return rules;
+        }
+        let extended = with_spares(rules);
+        let kept: BTreeSet<_> = kept_ids(snapshots, extended, zone).collect();
+        let remaining: Vec<_> =
+            snapshots.iter().copied().filter(|(key, _)| kept.contains(&key.id)).collect();
+        if self.has_suspect_dates(volume, &remaining) { extended } else { rules }
+    }
+
+    /// Whether the dates of `snapshots` are out of order, or have a recent gap.
     fn has_suspect_dates(
         &self,
         volume: VolumeId,
@@ -110,7 +130,7 @@ impl<'a> Cuts<'a> {
                 })
             })
         };
-        (went_back || has_gap) && self.state.snapshots.of(volume).count() as u64 <= KEPT_MAX
+        went_back || has_gap
     }
 
     /// The cuts that none of their volumes keeps. A volume outside `covered` keeps all its cuts.
@@ -124,8 +144,7 @@ impl<'a> Cuts<'a> {
         let mut kept = BTreeSet::new();
         for &volume in covered {
             let all: Vec<_> = self.state.scheduled_snapshots(self.policy, volume).collect();
-            let rules =
-                if self.has_suspect_dates(volume, &all) { with_spares(rules) } else { rules };
+            let rules = self.allowing_for_clocks(volume, &all, rules, zone);
             kept.extend(kept_ids(&all, rules, zone));
             // Also apply the rules to the intact cuts alone. A damaged cut may still be useful, but must not displace
             // an intact cut.

@@ -250,9 +250,11 @@ fn outage_is_reported_but_a_shorter_interval_is_not() {
     assert!(site.missed()[0].1.contains("every snapshot since 2024-10-04T13:00:00Z"));
     site.round();
     assert!(site.missed()[0].1.contains("resumed at 2024-11-03T12:00:00Z"));
-    assert_eq!(site.cuts("db", "").len(), 3);
+    assert_eq!(site.cuts("db", "").len(), 4, "the gap may be a clock step");
     site.run_for(1);
     assert!(site.missed().is_empty());
+    site.run_for(24);
+    assert_eq!(site.cuts("db", "").len(), 3);
 }
 
 #[test]
@@ -322,7 +324,7 @@ proptest! {
 
             let cuts = site.cuts("db1", "");
             prop_assert_eq!(&cuts, &site.cuts("db2", ""));
-            prop_assert!(cuts.len() >= before.len() && cuts.contains(before.last().unwrap()));
+            prop_assert!((before.len().min(3)..=5).contains(&cuts.len()) && cuts.contains(before.last().unwrap()));
             let newest = site.world.state.snapshots.of(VolumeId(1)).last().unwrap().1;
             prop_assert_eq!(newest.created_ms / HOUR, site.now_ms / HOUR);
             if site.now_ms / HOUR > earlier_ms.max(started_ms) / HOUR + 1 {
