@@ -584,6 +584,13 @@ impl World {
         if !alive || self.net.is_up(key) {
             return;
         }
+        // The kernel accepts the connection, and a starved server completes the handshake when it next runs.
+        if let Some(until) = self.paused_until(to)
+            && self.starvation.starves(Site::Server(to))
+            && until < self.queue.now() + CONNECT_TIMEOUT
+        {
+            return self.queue.put_at(until, Event::Connect { from, life, to });
+        }
         match self.reach(key.0, to) {
             Err((after, refused)) => {
                 self.queue.put(after, Event::NotConnected { from, life, to, refused });

@@ -39,6 +39,11 @@ impl Starvation {
         self.stops.contains_key(&site)
     }
 
+    /// Whether the leader or a server is starved.
+    pub(crate) fn starves_the_cluster(&self) -> bool {
+        self.stops.keys().any(|site| !matches!(site, Site::Client(_)))
+    }
+
     /// The shortage that a process has measured.
     pub(crate) fn shortage(&self, site: Site) -> CpuShortage {
         self.meters.get(&site).map_or(CpuShortage::None, Meter::shortage)

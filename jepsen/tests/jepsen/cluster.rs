@@ -43,7 +43,12 @@ fn run_over(
         proxied,
     };
     // A cluster that has lost its data serves no operations for later faults to hit.
-    let overtime = if nemesis == Nemesis::LyingDisks { Duration::ZERO } else { OVERTIME };
+    // Sick hosts need minutes until each kind of fault has had an effect.
+    let overtime = if matches!(nemesis, Nemesis::LyingDisks | Nemesis::SickHosts) {
+        Duration::ZERO
+    } else {
+        OVERTIME
+    };
     let outcome = run_until(&spec, overtime, |events| goal.is_none_or(|goal| goal(events)))
         .unwrap_or_else(|error| panic!("seed {}: {error:#}", spec.seed));
     (spec, outcome, directory)
@@ -166,7 +171,8 @@ fn management_commands_match_the_model_while_they_and_servers_are_killed() {
 #[test]
 fn registers_are_linearizable_while_hosts_are_sick() {
     if has(tidewater_jepsen::net::can_cut()) && has(can_mount()) && has(can_jump().map(drop)) {
-        valid(Workload::Gateway, Nemesis::SickHosts, 12);
+        let (spec, outcome, _directory) = run_for(Workload::Gateway, Nemesis::SickHosts, 12);
+        assert_eq!(outcome.judged(), Rank::Valid, "{}", report::summary(&spec, &outcome));
     }
 }
 

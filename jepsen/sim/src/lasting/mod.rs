@@ -285,6 +285,8 @@ impl World {
     /// `CPU_STARVED` names every starved server.
     fn check_settled(&mut self) -> Result<(), Failure> {
         let settled = self.meta.records();
+        // Sets that depend on a starved process must keep trying it, and change whenever it has run.
+        let must_settle = self.lasting.is_promised || !self.starvation.starves_the_cluster();
         let mut unnamed = self.pairs_to_name();
         let mut starved = self.starved_servers();
         for _ in 0..QUIET_FOR / SECOND {
@@ -292,7 +294,9 @@ impl World {
             let named = self.named_as_starved();
             starved.retain(|server| !named.contains(server));
             let records = self.meta.records();
-            if let Some((before, after)) = settled.iter().zip(&records).find(|(a, b)| a != b) {
+            if must_settle
+                && let Some((before, after)) = settled.iter().zip(&records).find(|(a, b)| a != b)
+            {
                 self.fail(format!(
                     "INV-REACH: a set does not settle: {before:?} becomes {after:?}"
                 ));
