@@ -25,6 +25,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
+    feature_level::RELEASE_0_5,
     ids::{Epoch, Position, ReplicaId, RunId, SegmentId, ServerId, Token, VolumeId},
     record::{CopyReport, Member, SegmentRecord},
 };
@@ -296,7 +297,8 @@ impl Known<'_> {
         let mut record = newest.cloned().unwrap_or_else(|| empty_record(self.volume, segment));
         let whole = self.whole(&record);
         let mut active = None;
-        if record.epoch < promised && !whole.is_empty() {
+        let is_history_lost = record.epoch < promised && !whole.is_empty();
+        if is_history_lost {
             let lost = self.lost(&record);
             longest(&mut record, whole, lost);
         } else {
@@ -304,6 +306,9 @@ impl Known<'_> {
             self.keep_present(&mut record);
         }
         self.adopt_others(&mut record);
+        if is_history_lost && self.state.feature_level() >= RELEASE_0_5 {
+            self.discard_outsiders(&mut record);
+        }
         if let Some(newest) = newest {
             recovery::after_restore(&mut record, newest);
         }
@@ -387,6 +392,17 @@ impl Known<'_> {
         gone.extend(record.former.extract_if(.., |member| !stays(member) && !is_reported(member)));
         gone.retain(|member| self.state.servers.contains(&member.server));
         record.retired.extend(gone);
+    }
+
+    /// Discards the former members that took no part in the epoch in which the members' log ends. A force or a return may
+    /// have replaced their logs, and a catch-up would not notice the difference.
+    fn discard_outsiders(&self, record: &mut SegmentRecord) {
+        let reports = || self.copies.iter().map(|row| &row.copy);
+        let member = reports().find(|copy| record.member(copy.replica).is_some() && !copy.lost);
+        let Some(member) = member else { return };
+        let outsiders = reports().filter(|copy| copy.epoch < member.last.epoch);
+        record.recovery.followers.extend(outsiders.map(|copy| copy.replica));
+        record.discard_followers();
     }
 
     /// Adds reported replicas that the record omits as former members, at most one per server, for repair to

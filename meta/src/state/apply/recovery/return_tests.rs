@@ -378,15 +378,26 @@ fn a_set_that_has_returned_to_one_member_may_return_to_the_other() {
 }
 
 #[test]
-fn a_restore_keeps_the_survivor_out_whether_or_not_the_backup_has_the_return() {
+fn a_restore_keeps_the_survivor_out_whatever_the_backup_knows() {
     let mut before = Set::recovering();
     before.restore([(3, 3), (3, 3), (2, 2)]);
     // The survivor has the newest log, because the returned set has not activated any epoch.
     let mut after = Set::recovering();
     after.change(TO_BOTH).expect("returnable");
     after.restore([(4, 1), (4, 1), (2, 2)]);
-    for set in [before, after] {
+    // The backup predates the recovery.
+    let mut unaware = Set::healthy();
+    unaware.restore([(3, 3), (3, 3), (2, 2)]);
+    for set in [before, after, unaware] {
         assert_eq!(ids(&set.record().members), [FIRST, SECOND]);
         assert!(set.record().recovery.is_discarded(SURVIVOR));
     }
+}
+
+#[test]
+fn a_restore_keeps_the_members_that_only_lack_the_end_of_an_activation() {
+    let mut set = Set::healthy();
+    set.restore([(3, 3), (3, 1), (3, 1)]);
+    assert_eq!(ids(&set.record().former), [SECOND, SURVIVOR]);
+    assert!(set.record().recovery.absent.is_empty());
 }
