@@ -21,8 +21,8 @@ impl SlowMeta {
         let metas = (0..spec.metas).map(Daemon::Meta);
         let mount = |meta| FaultyDisk::mount_below(directory.path(), meta, 1);
         let disks = metas.clone().map(mount).collect::<Result<Vec<_>, _>>()?;
-        let folders = metas.zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
-        let cluster = Cluster::start(ClusterSpec { folders, ..spec })?;
+        let directories = metas.zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
+        let cluster = Cluster::start(ClusterSpec { folders: directories, ..spec })?;
         Ok(Self { cluster, disks, _directory: directory })
     }
 
