@@ -76,7 +76,10 @@ impl Ballast {
             if CopyOnWrite::of(&self.dir) == Some(CopyOnWrite::Zfs) {
                 write_noise(&file, BYTES)?;
             } else {
-                rustix::fs::fallocate(file, FallocateFlags::empty(), 0, BYTES)?;
+                // btrfs frees an extent only as a whole, so each step needs its own.
+                for at in (0..BYTES).step_by(STEP_BYTES as usize) {
+                    rustix::fs::fallocate(&file, FallocateFlags::empty(), at, STEP_BYTES)?;
+                }
             }
         }
         let inodes = self.inodes_path();

@@ -52,10 +52,7 @@ impl<'a> Backpressure<'a> {
 
     /// Whether client writes cannot be admitted until a file system has space, which may take long.
     pub(crate) fn waits_for_space(&self) -> bool {
-        let host = &self.contents.store.host;
-        self.journal.lacks_space()
-            || host.is_journal_at_reserve()
-            || self.destaging.is_starved() && !self.room() && !host.full.is_empty()
+        !self.room() && !self.contents.store.host.full.is_empty()
     }
 
     /// Whether client writes to slow devices can be admitted too.
