@@ -118,8 +118,15 @@ impl Ballast {
             return;
         }
         let left_bytes = held.saturating_sub(STEP_BYTES);
-        // ext4 reuses freed blocks only after a commit.
-        let shrink = |file: File| file.set_len(left_bytes).and_then(|()| file.sync_all());
+        // Freed blocks are reused only after a commit. On btrfs, the sync of one file does not commit.
+        let shrink = |file: File| -> io::Result<()> {
+            file.set_len(left_bytes)?;
+            if CopyOnWrite::of(&self.dir).is_some() {
+                Ok(rustix::fs::syncfs(&file)?)
+            } else {
+                file.sync_all()
+            }
+        };
         match File::options().write(true).open(self.path()).and_then(shrink) {
             Ok(()) => {
                 tracing::warn!(left_bytes, "no space left on the file system; released ballast");
