@@ -90,7 +90,7 @@ impl PrimaryRotation {
     }
 }
 
-fn primary(segment: &rpc::Segment) -> Option<u64> {
+pub(crate) fn primary(segment: &rpc::Segment) -> Option<u64> {
     let leads = |member: &&rpc::Member| member.replica == segment.primary;
     segment.members.iter().find(leads).map(|member| member.server)
 }

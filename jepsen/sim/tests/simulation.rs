@@ -201,7 +201,7 @@ fn the_volume_is_served_while_hosts_are_sick_and_attached_afterwards() {
         "Starved(Server",
         "Starved(Client",
         "ClockJumps",
-        "SecondFailure",
+        "leaves the set without a member",
         "OverwritesFail",
         "Corrupts",
     ];

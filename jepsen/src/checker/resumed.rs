@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::{CheckVerdict, Claim, Violation};
 use crate::{
     history::{Event, Kind, Op, Stage},
-    nemesis::{Bite, LASTING, Span, bites, spans},
+    nemesis::{Bite, LASTING, RECOVERY_LIMIT, Span, bites, spans},
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -35,6 +35,10 @@ pub(super) fn resumed(events: &[Event]) -> CheckVerdict {
     };
     let spans = spans(events);
     let mut changes: Vec<_> = faults.iter().flat_map(|f| [f.from, f.until]).chain([last]).collect();
+    // A second failure may come this long after the first.
+    let twice = faults.iter().filter(|fault| fault.kind() == "second failure");
+    changes
+        .extend(twice.map(|fault| fault.until.min(fault.from + RECOVERY_LIMIT.as_nanos() as u64)));
     changes.sort_unstable();
     let violation = |period: &[u64]| {
         let period = period[0]..period[1];
@@ -86,7 +90,8 @@ fn stall(period: &Range<u64>, spans: &[Span]) -> Option<String> {
     let judged = || spans.iter().filter(|span| span.until > deadline && span.from < end);
     // Every operation counts, because those of other segments may succeed while one segment is blocked.
     let is_stalled = |span: &&Span| {
-        span.until.min(end) - span.from > STALL_MAX || !span.good && span.until <= end
+        span.until.min(end) - span.from > STALL_MAX
+            || !span.good && !span.is_fenced && span.until <= end
     };
     if let Some(span) = judged().find(is_stalled) {
         let outcome = if span.good { "lasted" } else { "failed, and lasted" };

@@ -50,7 +50,7 @@ pub enum Harm {
     Corrupt(u8),
     /// Leaves the target a twentieth of the time in which to run.
     Starve,
-    /// Kills all chunkservers but the target, kills the target once a set recovers from it, and restarts the others.
+    /// Kills all chunkservers but two, kills the one from which a set then recovers, and restarts the others.
     SecondFailure,
     /// Shifts the target's wall clock by this many seconds.
     Jump(i32),
@@ -465,7 +465,7 @@ impl fmt::Display for Harm {
             Self::Reorder(percent) => write!(f, "reorder packets, {percent}%, at"),
             Self::Corrupt(percent) => write!(f, "corrupt packets, {percent}%, at"),
             Self::Starve => f.write_str("starve"),
-            Self::SecondFailure => f.write_str("second failure in a recovery from the first of"),
+            Self::SecondFailure => f.write_str("second failure in a recovery among"),
             Self::Jump(seconds) => write!(f, "jump the clock by {seconds} s at"),
             Self::Skew(rate) => write!(f, "skew the clock to {rate} per mille at"),
             Self::PowerCut(Keep::None) => f.write_str("power cut, nothing kept,"),

@@ -72,6 +72,8 @@ pub(crate) struct Span {
     pub(crate) from: u64,
     pub(crate) until: u64,
     pub(crate) good: bool,
+    /// The operation failed because another client had taken the volume over.
+    pub(crate) is_fenced: bool,
 }
 
 /// Computes the impact of every fault in a history.
@@ -198,7 +200,9 @@ pub(crate) fn spans(events: &[Event]) -> Vec<Span> {
         } else if let Some(from) = open.remove(&process) {
             let differs = event.error.as_deref() == Some(Event::DIFFERS);
             let good = event.kind == Kind::Ok || differs;
-            spans.push(Span { from, until: event.time, good });
+            let is_fenced =
+                event.error.as_deref().is_some_and(|error| error.contains("was fenced"));
+            spans.push(Span { from, until: event.time, good, is_fenced });
         }
     }
     spans

@@ -281,7 +281,7 @@ impl<'c, 'a> Injector<'c, 'a> {
                 self.record_paused(daemons, true);
             }
             (Harm::Starve, _) => *starvation = self.starve(fault, daemons)?,
-            (Harm::SecondFailure, _) => *hits = self.fail_twice(daemons[0], &daemons[1..])?,
+            (Harm::SecondFailure, _) => *hits = self.fail_twice(daemons)?,
             (Harm::PowerCut(keep), _) => *hits = self.cut_power(daemons, keep)?,
             (Harm::Disk(harm), _) => {
                 for (daemon, disk) in self.disks_of(daemons) {
@@ -370,7 +370,7 @@ impl<'c, 'a> Injector<'c, 'a> {
                 }
             }
             (Harm::Starve, _) => hits = starvation.map_or(0, |mut starvation| starvation.end()),
-            (Harm::SecondFailure, _) => self.launch(daemons[0])?,
+            (Harm::SecondFailure, _) => self.start_killed(&daemons)?,
             (Harm::Disk(harm), _) => {
                 let lift =
                     |(daemon, rule)| self.layers.disks?.of(daemon).map(|disk| disk.lift(rule));

@@ -41,6 +41,6 @@ pub use plan::{Fault, plan};
 pub(crate) use planner::{added_latency, drive_planner};
 pub use profiles::{Nemesis, Network, Reach};
 pub(crate) use saturation::{create_heavy_volume, saturate, write_unreplicated};
-pub(crate) use sick_hosts::FINDINGS;
+pub(crate) use sick_hosts::{FINDINGS, RECOVERY_LIMIT};
 pub use starvation::Starvation;
 pub(crate) use tier_moves::move_tiers;

@@ -11,13 +11,13 @@ use super::{
     injector::{InjectError, Injector},
     plan::Fault,
 };
-use crate::replicas::segments;
+use crate::replicas::{primary, segments};
 
 /// A starved process runs for a twentieth of the time. Each stop is shorter than the time after which a server is dead.
 const STOPPED: Duration = Duration::from_millis(760);
 const RUNNING: Duration = Duration::from_millis(40);
 /// How long a second failure waits for a recovery to begin. A set cannot recover without a meta leader.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 /// How long the leader may take to answer `health`.
 const HEALTH_LIMIT: Duration = Duration::from_secs(10);
 /// In the description of a lasting fault's end, precedes the codes that `health` reported just before.
@@ -53,27 +53,29 @@ impl Injector<'_, '_> {
         self.cluster.leader().map_or(Ok(()), |leader| self.launch(leader))
     }
 
-    /// Kills `others`, then `survivor` once a set recovers from it, and starts `others` again. Returns the number of
-    /// recoveries that were interrupted.
-    pub(super) fn fail_twice(
-        &mut self,
-        survivor: Daemon,
-        others: &[Daemon],
-    ) -> Result<u64, InjectError> {
-        self.cluster.begin_kill(others)?;
-        self.kill(others)?;
+    /// Kills all `chunkservers` but the first two, because a set recovers only if it has a spare. Once a set recovers, kills
+    /// its survivor, and starts the others again. Returns the number of survivors killed.
+    pub(super) fn fail_twice(&mut self, chunkservers: &[Daemon]) -> Result<u64, InjectError> {
+        let away = &chunkservers[2..];
+        self.cluster.begin_kill(away)?;
+        self.kill(away)?;
         let is_recovering = |segment: &&rpc::Segment| {
             segment.recovery.as_ref().is_some_and(|recovery| recovery.holds_requests)
         };
-        let recoveries = wait_until("a recovery", RECOVERY_LIMIT, || {
+        let survivor = wait_until("a recovery", RECOVERY_LIMIT, || {
             let segments = segments(self.cluster).map_err(|error| error.to_string())?;
-            match segments.iter().filter(is_recovering).count() {
-                0 => Err("no set recovers".to_owned()),
-                count => Ok(count as u64),
-            }
+            let server = segments.iter().find(is_recovering).and_then(primary);
+            let daemon = self.cluster.daemon_of(server.ok_or("no set recovers")?);
+            daemon.map_err(|error| error.to_string())?.ok_or_else(|| "unknown server".to_owned())
         });
-        self.kill(&[survivor])?;
-        others.iter().try_for_each(|daemon| self.launch(*daemon))?;
-        Ok(recoveries.unwrap_or(0))
+        let killed = self.kill(survivor.ok().as_slice())?;
+        away.iter().try_for_each(|daemon| self.launch(*daemon))?;
+        Ok(killed)
+    }
+
+    pub(super) fn start_killed(&mut self, daemons: &[Daemon]) -> Result<(), InjectError> {
+        let mut killed = daemons.to_vec();
+        killed.retain(|daemon| !self.cluster.is_running(*daemon));
+        killed.into_iter().try_for_each(|daemon| self.launch(daemon))
     }
 }

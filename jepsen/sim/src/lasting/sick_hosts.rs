@@ -189,8 +189,8 @@ impl World {
         away.sort_by_cached_key(|_| self.random.bits());
         let first = away.iter().position(|server| members.contains(server)).expect("one lives");
         let survivor = away.remove(first);
-        // Without a spare, the recovery cannot end before the second failure.
-        let has_spares = self.random.chance(600);
+        // Without a spare, the recovery begins only when a member returns.
+        let has_spares = self.random.chance(900);
         away.retain(|server| !has_spares || members.contains(server));
         let absences =
             [Absence::Ended(End::Killed), Absence::Ended(End::Power(Keep::None)), Absence::CutOff];
@@ -200,11 +200,13 @@ impl World {
         }
 
         let until = self.queue.now() + RECOVERY_TIMEOUT;
-        let recoveries = self.recoveries();
-        while self.recoveries() == recoveries && self.queue.now() < until {
+        let recovers = |world: &Self| {
+            world.meta.core.record(segment(0)).is_some_and(|record| record.is_recovering())
+        };
+        while !recovers(self) && self.queue.now() < until {
             self.endure(CHECK_INTERVAL)?;
         }
-        let pause = self.random.pick(&[0, 0, 200 * MS, SECOND, 3 * SECOND]);
+        let pause = self.random.pick(&[0, 0, 0, 0, 100 * MS, SECOND]);
         self.endure(pause.expect("there are choices"))?;
         let returns_first = self.random.chance(200);
         if returns_first {
@@ -228,6 +230,9 @@ impl World {
         // The changes that the leader has already proposed still commit.
         let pause = self.random.within(200 * MS..3 * SECOND);
         self.endure(pause + self.meta.commit_time_max())?;
+        if recovers(self) && victim == survivor {
+            self.lasting.history.push("which leaves the set without a member".to_owned());
+        }
         self.bring_back(&away);
         self.restart_measurement();
         Ok(())
