@@ -207,6 +207,14 @@ findings! {
         source: Check(checks::clocks::wrong),
         remedy: "Correct the clock, and run NTP on every host. Nothing needs to be restarted.",
     }
+    /// Restored metadata has found a clone, but no chunkserver has the snapshot that it inherits from.
+    CloneParentLost = "CLONE_PARENT_LOST" {
+        severity: Error,
+        subject: Volume,
+        source: Check(|state, _| checks::snapshots::lost_parents(state)),
+        remedy: "Repeat the metadata rebuild with the directories that hold the parent, or restore the clone from a \
+                 backup.",
+    }
     /// The cluster will be full within 14 days.
     ClusterFilling = "CLUSTER_FILLING" {
         severity: Warning,

@@ -312,6 +312,11 @@ impl Tables {
 }
 
 impl ClusterState {
+    /// Whether rebuilt metadata still waits for a primary to report if `volume` is a clone.
+    pub(crate) fn is_origin_unknown(&self, volume: VolumeId) -> bool {
+        self.segments_of(volume, 0).any(|record| record.snapshots.is_origin_unknown)
+    }
+
     /// Looks up a snapshot in any state.
     pub(crate) fn snapshot_named(
         &self,

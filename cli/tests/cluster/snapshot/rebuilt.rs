@@ -7,14 +7,13 @@ fn a_clone_regains_its_parent_without_a_further_command() {
     let mut cluster = Cluster::start(spec(1)).unwrap();
     cluster.create_volume("base", SIZE as u64, 1, Durability::Sync).unwrap();
     let mut base = Writer::open(&cluster, "base", vec![0; SIZE]);
-    base.write(&cluster, SEGMENT, BLOCK);
+    base.write(&cluster, 2 * SEGMENT, BLOCK);
     let inherited = base.close(&cluster);
     ok(&cluster, "snapshot create base@s");
     ok(&cluster, "snapshot clone base@s clone");
-    // The clone has no replica of the segment that it inherits.
+    // The clone has no replica of the last segment, which it inherits.
     let mut clone = Writer::open(&cluster, "clone", inherited);
     clone.write(&cluster, 0, BLOCK);
-    clone.write(&cluster, 2 * SEGMENT, BLOCK);
     let expected = clone.close(&cluster);
 
     let server = Daemon::Chunkserver(0);

@@ -84,9 +84,7 @@ pub(in crate::state::apply) fn attach_plain(step: &mut Step<'_>, args: &Attach) 
 /// Refuses while rebuilt metadata may lack a parent, because the client would read zeroes in place of inherited data.
 fn check_ancestry_known(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let ancestors = state.snapshots.ancestors(volume).map(|key| key.volume);
-    let is_unknown =
-        |&id: &VolumeId| state.segments_of(id, 0).any(|record| record.snapshots.is_origin_unknown);
-    match std::iter::once(volume).chain(ancestors).find(is_unknown) {
+    match std::iter::once(volume).chain(ancestors).find(|&id| state.is_origin_unknown(id)) {
         Some(id) => Err(Rejected::OriginUnknown { name: state.volume_name(id).to_owned() }),
         None => Ok(()),
     }

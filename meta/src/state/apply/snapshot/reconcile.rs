@@ -2,7 +2,10 @@
 //! Updates the metadata from the primaries' version tables. Normally a report only confirms that deleted
 //! snapshots are free. After a restore or a forced recovery, it also reveals missing and unknown snapshots.
 
-use tidewater_proto::{ids::SegmentId, snapshot::Origin};
+use tidewater_proto::{
+    ids::{SegmentId, VolumeId},
+    snapshot::Origin,
+};
 
 use super::{Step, access, edit_segments, note};
 use crate::state::{
@@ -103,6 +106,25 @@ fn settle_unknown_origin(step: &mut Step<'_>, report: &TableReport) {
     }
 }
 
+/// Grows a rebuilt clone, its snapshots and its own clones to the size of its parent. The rebuild has inferred their
+/// sizes from their replicas, which omits inherited data beyond the last written segment.
+fn grow_rebuilt(state: &mut ClusterState, volume: VolumeId, size_bytes: u64) {
+    let Some(row) = state.volumes.get_mut(&volume).filter(|row| row.size_bytes < size_bytes) else {
+        return;
+    };
+    row.size_bytes = size_bytes;
+    let tables = &mut state.snapshots;
+    for key in tables.of(volume).map(|(key, _)| key).collect::<Vec<_>>() {
+        if let Some(snapshot) = tables.rows.get_mut(&key) {
+            snapshot.size_bytes = size_bytes;
+        }
+    }
+    let clones = tables.clones.iter().filter(|(_, clone)| clone.parent.volume == volume);
+    for clone in clones.map(|(&id, _)| id).collect::<Vec<_>>() {
+        grow_rebuilt(state, clone, size_bytes);
+    }
+}
+
 fn take_origin(step: &mut Step<'_>, report: &TableReport) {
     let SegmentId { volume, index } = report.segment;
     match (report.origin, step.state.snapshots.clones.get(&volume).copied()) {
@@ -117,6 +139,10 @@ fn take_origin(step: &mut Step<'_>, report: &TableReport) {
             }
         }),
         (origin @ Origin::Clone { volume: parent, snapshot }, None) => {
+            if step.state.is_origin_unknown(volume) {
+                let size_bytes = step.state.volumes.get(&parent).map_or(0, |row| row.size_bytes);
+                grow_rebuilt(step.state, volume, size_bytes);
+            }
             let parent = SnapshotKey { volume: parent, id: snapshot };
             step.state.snapshots.clones.insert(volume, CloneRow { parent, restored: true });
             edit_segments(step, volume, |_, set| set.origin = origin);

@@ -6,12 +6,13 @@ use tidewater_proto::{
 
 use super::*;
 use crate::{
+    diagnosis::checks::snapshots::lost_parents,
     schedule::{
         protection::plan,
         snapshot::{Cuts, Progress},
     },
     state::{
-        command::{Active, Attach, Command, CreateSegment},
+        command::{Active, Attach, Command, CreateSegment, CreateVolume},
         rows::{AttachMode, Holder, Liveness},
         snapshot::TableReport,
     },
@@ -304,6 +305,35 @@ fn a_rebuilt_volume_without_data_is_attached_once_every_segment_has_reported() {
         world.reconcile(index, &[]);
     }
     world.snapshot_op(attach_op("v", "")).unwrap();
+}
+
+#[test]
+fn a_rebuilt_clone_takes_the_size_of_its_parent_and_is_reported_if_the_snapshot_is_lost() {
+    let mut world = World::with_segments(1);
+    let id = world.take("s");
+    world.snapshot_op(clone_op("s")).unwrap();
+    let size_bytes = 3 * volume("v", 1).size_bytes;
+    world.run(Command::CreateVolume(CreateVolume { size_bytes, ..volume("parent", 1) })).unwrap();
+    world.forget_origin();
+    assert_eq!(lost_parents(&world.state), []);
+
+    let report = TableReport {
+        segment: segment(0),
+        revision: world.record(0).revision,
+        snapshots: vec![(id, 1)],
+        origin: Origin::Clone {
+            volume: world.state.volume_named("parent").unwrap().id,
+            snapshot: 7,
+        },
+        proves_origin: true,
+    };
+    world.snapshot_op(Op::Reconcile(vec![report])).unwrap();
+    for name in ["v", "c"] {
+        assert_eq!(world.state.volume_named(name).unwrap().size_bytes, size_bytes, "{name}");
+    }
+    assert_eq!(world.state.snapshot_named("v", "s").unwrap().1.size_bytes, size_bytes);
+    let orphans = lost_parents(&world.state);
+    assert_eq!(orphans.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["v"]);
 }
 
 #[test]
