@@ -252,7 +252,13 @@ impl Server {
             record_session(&entry, &volume).context(entry.recording())?;
             entry.set_record(&record).context(entry.recording())?;
             entry.announce(Role::Server, true).context(entry.recording())?;
-            Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
+            let (mount, root) = (Task::Mount(record.target.clone()), exports.take_root());
+            // The kernel may read any segment while it mounts, and the entry is already listed.
+            let stalls = Box::pin(watch_stalls(&entry, &record, &exports.disks[0]));
+            tokio::select! {
+                mounted = mount.run(options.helper, root) => mounted?,
+                never = stalls, if shared.is_none() => match never {},
+            }
             partition::devices::hide(&record.target, options.helper).await;
             // An attempt to grow the file system may have failed, and has then been undone.
             drop(entry.overwrite(file::WRITE_FAILED, ""));
