@@ -1,6 +1,14 @@
 //! Certificates under wall clocks that are wrong for a while.
 
+use std::{
+    io::{self, Write as _},
+    net::TcpListener,
+    thread,
+    time::Duration,
+};
+
 use tidewater_cli::harness::wait_until;
+use tidewater_client::{Cluster, rpc};
 use tidewater_proto::{
     clock::now_seconds,
     tls::{Credentials, Mode, pki::Certificate, renewal::CertificateFile},
@@ -75,6 +83,37 @@ fn cluster_recovers_from_wrong_clocks_and_names_their_host() {
     site.until("alice", "health -o jsonl", |ran| {
         [0, 6].contains(&ran.code) && !ran.stdout.contains("CLOCK_WRONG")
     });
+}
+
+#[test]
+fn dialled_peer_that_refuses_the_dates_of_a_valid_certificate_is_remembered() {
+    /// A TLS record with the fatal alert `certificate_expired`.
+    const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 45];
+    if !have(&["bash"]) {
+        return;
+    }
+    let site = Site::new(0, 0);
+    site.issue("peer", "--role server");
+    let credentials = Credentials::load(site.path("peer"), Mode::Require).expect("loaded");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("bound");
+    thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            // Closing with unread data would reset the connection.
+            drop(socket.write_all(&ALERT).and_then(|()| io::copy(&mut socket, &mut io::sink())));
+        }
+    });
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let disputes = wait_until("the dispute", LIMIT, || {
+        let answer = runtime.block_on(async {
+            let builder = Cluster::builder().endpoints([address.to_string()]).single_node();
+            let builder = builder.tls(credentials.clone()).timeout(Duration::from_secs(2));
+            builder.build()?.status(rpc::StatusRequest {}).await
+        });
+        let disputes = credentials.date_disputes();
+        if disputes.is_empty() { Err(format!("{answer:?}")) } else { Ok(disputes) }
+    });
+    assert_eq!(disputes.expect("remembered"), [address.ip()]);
 }
 
 #[test]

@@ -72,6 +72,7 @@ async fn connect_tls(
     uri: Uri,
 ) -> Result<TokioIo<BufReader<Stream>>, Box<dyn Error + Send + Sync>> {
     let (address, socket) = dial(&uri).await?;
+    let peer = socket.peer_addr()?.ip();
     let handshake = async {
         let mut stream = BufReader::new(credentials.connect(socket).await?.ending_on_renewal());
         // In TLS 1.3 the server's verdict on this certificate follows the handshake. Waiting for its HTTP/2 settings
@@ -85,8 +86,16 @@ async fn connect_tls(
         Ok(stream) => return Ok(TokioIo::new(stream)),
         Err(error) => error,
     };
+    // A peer's own connections may come from another address than the one by which the cluster knows it.
+    if is_dispute(&error) {
+        credentials.add_date_dispute(peer);
+    }
     let reason = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => "the server does not use TLS".to_owned(),
+        Some(_) if is_dispute(&error) => {
+            "the server rejected this process's certificate as out of date; if it is valid, the server's clock is wrong"
+                .to_owned()
+        }
         Some(rustls::Error::AlertReceived(alert)) => {
             format!("the server rejected this process's certificate ({alert:?})")
         }
