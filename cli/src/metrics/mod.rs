@@ -39,10 +39,11 @@ impl Settings {
 /// Serves metrics at the configured address, or else at the role's default address. Resolves only on failure.
 ///
 /// If the default port is in use, fallback ports are tried. If none is free, the process runs without
-/// metrics.
+/// metrics. `reserved` holds the ports that the server itself may have yet to bind.
 pub(crate) async fn serve<F>(
     settings: Settings,
     default: impl Into<SocketAddr>,
+    reserved: Vec<u16>,
     render: F,
 ) -> Failure
 where
@@ -51,7 +52,7 @@ where
     let asked = settings.asked;
     let bound = match asked {
         Some(listen) => TcpListener::bind(listen).await,
-        None => near(default.into()).await,
+        None => near(default.into(), &reserved).await,
     };
     let listener = match (bound, asked) {
         (Ok(listener), _) => listener,
@@ -71,18 +72,19 @@ where
     Failure::new(Code::Other, format!("the metrics server stopped unexpectedly: {result:?}"))
 }
 
-/// Listens at `default`, or at the next port of the role that is free.
-async fn near(default: SocketAddr) -> io::Result<TcpListener> {
-    let mut listen = default;
-    for _ in 1..PORTS {
-        match TcpListener::bind(listen).await {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                listen.set_port(listen.port().saturating_add(PORT_STEP));
-            }
+/// Listens at `default`, or at the next port of the role that is free and not `reserved`.
+async fn near(default: SocketAddr, reserved: &[u16]) -> io::Result<TcpListener> {
+    for step in 0..PORTS {
+        let port = default.port().saturating_add(step * PORT_STEP);
+        if reserved.contains(&port) {
+            continue;
+        }
+        match TcpListener::bind((default.ip(), port)).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             bound => return bound,
         }
     }
-    TcpListener::bind(listen).await
+    Err(io::ErrorKind::AddrInUse.into())
 }
 
 /// Version and role of the process.
@@ -122,23 +124,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn metrics_leave_the_servers_own_ports_free() {
+        let default = SocketAddr::new(own_loopback().ip(), 7493);
+        let reserved = [default.port(), default.port() + PORT_STEP];
+        let listener = near(default, &reserved).await.expect("a free port");
+        let port = listener.local_addr().expect("bound").port();
+        assert!(port > reserved[1], "{port}");
+    }
+
+    #[tokio::test]
     async fn metrics_fall_back_from_a_busy_default_port_but_not_from_an_explicit_port() {
         let default = own_loopback();
-        let serving = tokio::spawn(serve(Settings::default(), default, || "tide 1\n".to_owned()));
+        let serving =
+            tokio::spawn(serve(Settings::default(), default, vec![], || "tide 1\n".to_owned()));
         let text = scrape(default).await;
         assert!(text.ends_with("\r\n\r\ntide 1\n"), "{text}");
-        let second = tokio::spawn(serve(Settings::default(), default, || "tide 2\n".to_owned()));
+        let second =
+            tokio::spawn(serve(Settings::default(), default, vec![], || "tide 2\n".to_owned()));
         let text = scrape((default.ip(), default.port() + PORT_STEP).into()).await;
         assert!(text.ends_with("\r\n\r\ntide 2\n"), "{text}");
         second.abort();
 
         let at = |address| Settings { asked: Some(address), group: None };
-        let asked = serve(at(default), ([127, 0, 0, 1], 1), String::new).await;
+        let asked = serve(at(default), ([127, 0, 0, 1], 1), vec![], String::new).await;
         assert_eq!(asked.code, Code::Usage);
         assert!(asked.message.contains("metrics-listen") && asked.hint.is_some(), "{asked:?}");
         serving.abort();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let other = listener.local_addr().expect("bound");
-        assert_eq!(serve(at(other), default, String::new).await.code, Code::Usage);
+        assert_eq!(serve(at(other), default, vec![], String::new).await.code, Code::Usage);
     }
 }

@@ -98,7 +98,9 @@ async fn serve(config: ChunkserverConfig, scraping: metrics::Settings) -> Result
     let stop = stop_signal()?;
     crate::readiness::limit_wait();
     let (figures, shown) = watch::channel(None::<ServerMetrics>);
-    let exported = metrics::serve(scraping, DEFAULT_METRICS, move || text(shown.borrow().as_ref()));
+    let ports = config.shard_listen.iter().chain([&config.listen]).map(SocketAddr::port).collect();
+    let exported =
+        metrics::serve(scraping, DEFAULT_METRICS, ports, move || text(shown.borrow().as_ref()));
     let mut destage = signal(SignalKind::user_defined1()).map_err(anyhow::Error::from)?;
     let requested = figures.subscribe();
     tokio::spawn(async move {

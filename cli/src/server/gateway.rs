@@ -1,6 +1,6 @@
 //! An NBD gateway and its metrics.
 
-use std::{collections::BTreeSet, future::pending, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, future::pending, net::SocketAddr, path::PathBuf, time::Duration};
 
 use listenfd::ListenFd;
 use tidewater_base::{
@@ -176,6 +176,7 @@ async fn serve(
     let inherited = inherited().map_err(anyhow::Error::from)?;
     check_plaintext(file.listen.as_slice())?;
     check_plaintext(&inherited.addresses())?;
+    let ports = file.listen.iter().map(SocketAddr::port).collect();
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
     let on_demand = file.on_demand;
@@ -227,7 +228,7 @@ async fn serve(
     gateway = one_client.into_iter().fold(gateway, Gateway::one_client);
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
-    let exported = metrics::serve(scraping, DEFAULT_METRICS, move || {
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, ports, move || {
         let mut out = Exposition::default();
         metrics::build_info(&mut out, "gateway");
         out.finish() + &figures.prometheus_text()

@@ -119,7 +119,7 @@ async fn serve(
     };
     // Rendering makes passes over the state, and this runtime runs Raft.
     let render = move || tokio::task::block_in_place(&render);
-    let exported = metrics::serve(scraping, DEFAULT_METRICS, render);
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, Vec::new(), render);
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = node.failed() => Err(error.into()),
