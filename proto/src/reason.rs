@@ -83,6 +83,8 @@ reasons! {
     KeysChanged = "keys-changed",
     /// The leader has yet to raise the feature level of an old cluster.
     AwaitingRaise = "awaiting-raise",
+    /// A forced detach has ended the attachment, but a segment has yet to fence its holder.
+    NotFenced = "not-fenced",
 }
 
 impl Reason {

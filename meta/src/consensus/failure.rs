@@ -97,6 +97,7 @@ impl Failure {
             Self::Rejected(rejected) => rejected.reason(),
             Self::AwaitingRaise { .. } => Reason::AwaitingRaise,
             Self::NoNewNode { .. } => Reason::UnusableMetaNode,
+            Self::NotFenced { .. } => Reason::NotFenced,
             _ => Reason::Other,
         }
     }

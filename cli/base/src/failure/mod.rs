@@ -132,6 +132,9 @@ impl From<MetaError> for Failure {
             MetaCode::Unsupported => failure.hint("`tidewater cluster upgrade status` shows which servers are upgraded"),
             MetaCode::NotFound => failure.hint(where_to_look(error.reason)),
             MetaCode::Exists => failure.hint("use the existing object or choose another name"),
+            MetaCode::Conflict if error.reason == Reason::NotFenced => failure.hint(
+                "do not repeat the detach; each segment fences the holder before it serves another, and `tidewater health` shows which are inactive",
+            ),
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
