@@ -107,6 +107,7 @@ fn a_handshake_waits_for_a_meta_leader_instead_of_denying_that_the_export_exists
     let address = site.address;
     let waiting = std::thread::spawn(move || NbdClient::connect(address, "w", 3 * LIMIT));
     site.shell.await_code("grep -qE 'a client is waiting|refused a client' gateway.log", 0);
+    site.shell.await_code("grep -qE 'handshake is waiting|refused a client' gateway.log", 0);
     site.cluster.restart(Daemon::Meta(0)).expect("restarted");
     let mut client = waiting.join().expect("no panic").expect("the handshake has waited");
     assert_eq!(first_byte(&mut client), 0);

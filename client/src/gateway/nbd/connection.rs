@@ -1,6 +1,8 @@
 //! Drives one NBD connection, running requests concurrently and replying in completion order.
 
 use std::{
+    convert::Infallible,
+    future::pending,
     io,
     pin::{Pin, pin},
     rc::Rc,
@@ -35,6 +37,9 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 
 /// Minimum interval between failure log lines, since a client may retry in a tight loop.
 const FAILURES_EVERY: Duration = Duration::from_secs(1);
+
+/// The age of a handshake's lookup at which it is logged.
+const SLOW_LOOKUP: Duration = Duration::from_secs(5);
 
 /// Timeout for completing requests and sending their replies when a connection closes.
 const GRACE: Duration = Duration::from_secs(5);
@@ -139,6 +144,7 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                     let found = tokio::select! {
                         found = Box::pin(look_up(lookup)) => found,
                         ended = stop_or(self.channel.stop.clone(), left) => return Err(ended),
+                        never = Box::pin(warn_of_slow_lookup(began)) => match never {},
                     };
                     self.channel.session.resolve(found);
                     deadline += began.elapsed();
@@ -339,6 +345,14 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
         }
         self.channel.writer.shutdown().await
     }
+}
+
+async fn warn_of_slow_lookup(began: Instant) -> Infallible {
+    sleep_until(began + SLOW_LOOKUP).await;
+    tracing::warn!(
+        "an NBD handshake is waiting for the cluster, which may have no meta leader; see `tidewater health`"
+    );
+    pending().await
 }
 
 async fn stop_or(stop: CancellationToken, other: impl Future<Output = Ended>) -> Ended {
