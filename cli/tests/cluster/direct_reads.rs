@@ -44,7 +44,8 @@ fn read_until_direct(cluster: &Cluster, model: &[u8], mut read: impl FnMut(u64) 
         let count = direct();
         if count >= goal { Ok(()) } else { Err(format!("{count} of {goal}")) }
     };
-    wait_until("direct reads", IO_LIMIT, pass).unwrap();
+    // The goal takes at least three passes.
+    wait_until("direct reads", 4 * IO_LIMIT, pass).unwrap();
 }
 
 fn open_slot_files(pid: u32) -> Vec<PathBuf> {
