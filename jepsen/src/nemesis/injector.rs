@@ -161,6 +161,8 @@ impl<'c, 'a> Injector<'c, 'a> {
                 LanePhase::Quiet(fault)
                     if fault.harm.may_cost_a_disk() && self.whole().is_err() =>
                 {
+                    // The cluster cannot become healthy while a process has exited.
+                    self.restart_exited()?;
                     lane.postpone(fault, DISK_POLL_INTERVAL);
                 }
                 LanePhase::Quiet(fault) => {
