@@ -126,7 +126,10 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
             (settled.bytes, settled.migration, &settled.sources[..]),
             (0, None, &[busy][..])
         );
-        assert!(settled.before.unwrap().utilisation > Some(0.8), "{settled:?}");
+        // Either loop may decide first. The planning loop acts on the demand, which can exceed the measured utilisation.
+        assert!(settled.explanation.as_ref().unwrap().source_utilisation > 0.8, "{settled:?}");
+        // The light load keeps the device busy for at most a quarter of the time.
+        assert!(settled.before.unwrap().utilisation > Some(0.5), "{settled:?}");
         let targets: BTreeSet<_> = decisions().into_iter().flat_map(|d| d.targets).collect();
         assert!(targets.len() >= 2, "{:?}", decisions());
     });
