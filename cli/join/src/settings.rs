@@ -104,7 +104,7 @@ impl Settings<'_> {
         Ok(())
     }
 
-    /// A machine that joins without a host's name, such as a client, keeps the name that it has now.
+    /// Stores the host name given for the join. Without one, as on a client, stores the machine's current name.
     fn record_host_name(&self) -> Result<(), Failure> {
         let config = &self.machine.config;
         let given = Some(self.host_label()).filter(|label| !label.is_empty()).map(str::to_owned);

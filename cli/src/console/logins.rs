@@ -35,7 +35,7 @@ pub(super) struct Login {
     pub(super) user: String,
     /// By the wall clock, which also runs while the machine is suspended.
     expires: SystemTime,
-    /// Also ends the login if the wall clock is set back.
+    /// The expiry on the monotonic clock, so that setting the wall clock back cannot extend the login.
     deadline: Instant,
     key: Draft,
     /// Absent in a cluster without TLS.

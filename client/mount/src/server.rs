@@ -252,7 +252,8 @@ impl Server {
             record_session(&entry, &volume).context(entry.recording())?;
             entry.set_record(&record).context(entry.recording())?;
             entry.announce(Role::Server, true).context(entry.recording())?;
-            let (mount, root) = (Task::Mount(record.target.clone()), exports.take_root());
+            let mount = Task::Mount(record.target.clone());
+            let root = exports.take_root();
             // The kernel may read any segment while it mounts, and the entry is already listed.
             let stalls = Box::pin(watch_stalls(&entry, &record, &exports.disks[0]));
             tokio::select! {

@@ -42,7 +42,7 @@ pub(super) async fn find(
 
 fn choose(holder: &Holder, kernel: &str, attachments: &[rpc::Attachment]) -> Option<Holder> {
     let mut former = Holder { host: kernel.to_owned(), ..holder.clone() };
-    // The label keeps the attachment listed under this host.
+    // Listings prefer the topology's host to the holder's, so they still show the host's current name.
     if former.topology.host.is_empty() {
         former.topology.host.clone_from(&holder.host);
     }

@@ -55,7 +55,7 @@ struct Args {
     /// Let two exclusive clients read directly from the disks, with take-overs, pauses and corruption during the reads.
     #[arg(long, conflicts_with_all = ["erasure", "lasting", "two_hosts", "saturation", "full_disks", "sick_disks"])]
     direct_reads: bool,
-    /// Let attaches return before the segments have acknowledged their tokens.
+    /// Let an attach return before every segment's primary has acknowledged the new fencing token.
     #[arg(long)]
     early_attaches: bool,
     /// Also let another program fill the servers' file systems.

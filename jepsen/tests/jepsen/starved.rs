@@ -31,7 +31,8 @@ fn await_finding(cluster: &Cluster, start: &str, is_expected: bool) {
 fn health_names_starved_processes_and_a_starved_leader_finds_a_dead_server() {
     let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
     let mut cluster = Cluster::start(spec.with_production_detectors()).unwrap();
-    let (starved, killed) = (Daemon::Chunkserver(0), Daemon::Chunkserver(1));
+    let starved = Daemon::Chunkserver(0);
+    let killed = Daemon::Chunkserver(1);
     let [(starved_id, host), (killed_id, _)] = [starved, killed].map(|daemon| {
         let server = cluster.server(daemon).unwrap();
         (server.address.unwrap().server, server.topology.unwrap().host)

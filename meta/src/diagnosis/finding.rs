@@ -207,7 +207,7 @@ findings! {
         source: Check(checks::clocks::wrong),
         remedy: "Correct the clock, and run NTP on every host. Nothing needs to be restarted.",
     }
-    /// Restored metadata has found a clone, but no chunkserver has the snapshot that it inherits from.
+    /// After a metadata restore, no chunkserver has a clone's parent snapshot.
     CloneParentLost = "CLONE_PARENT_LOST" {
         severity: Error,
         subject: Volume,

@@ -60,7 +60,8 @@ impl World {
     /// Whether the volume must be served: each segment has a member with all acknowledged writes that can serve, or can
     /// be placed on one.
     pub(super) fn is_promised(&self) -> bool {
-        // A starved leader cannot tell a partial failure from its own delays. It must notice only deaths.
+        // A starved leader cannot distinguish a broken link or disk from its own delays, so progress is promised
+        // only if every faulty server is dead.
         let is_partly_broken =
             !self.broken_pairs().is_empty() || !self.living().all(|id| self.can_serve(id));
         if is_partly_broken && self.starvation.starves(Site::Meta) {

@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl World {
-    /// Ends the faults, and returns the time until a new attachment had written and read every segment.
+    /// Ends the faults, and returns how long it then takes to attach the volume and to write and read every segment.
     ///
     /// Half of the writers restart at once. The others must first be served in the session that endured the faults.
     pub(super) fn resume(&mut self) -> Result<Micros, Failure> {

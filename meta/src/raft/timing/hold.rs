@@ -19,7 +19,7 @@ const HOLD_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Hold {
     /// The latest term in which this node has stored a vote. Term 0 has no election.
     term: u64,
-    /// Set until the leader of `term`, or of a later term, has committed an entry.
+    /// Whether the election is still open: no leader of `term` or a later term has committed an entry.
     is_undecided: bool,
     /// The consecutive elections before `term` that ended without a commit.
     failures: u32,
