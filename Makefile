@@ -5,7 +5,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .ONESHELL:
 .SILENT:
-.PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
+.PHONY: help demo test test-system lint build binary install deb rpm bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
 .PHONY: test-proxmox bench-proxmox
 
@@ -29,7 +29,7 @@ release = $(rocksdb); cargo build --release --workspace --exclude tidewater-sim 
 test_tools = build test package nextest
 
 # The two excluded scripts predate the shellcheck run.
-linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/libvirt/* packaging/proxmox/*.sh packaging/proxmox/debian/* packaging/proxmox/t/*.sh packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/scripts/* packaging/tar/* cli/tests/cluster/red_hat/*.sh packaging/libvirt/* packaging/proxmox/*.sh packaging/proxmox/debian/* packaging/proxmox/t/*.sh packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
@@ -40,6 +40,7 @@ help:
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build the Debian packages: Tidewater with systemd units, and its Proxmox VE plugin"
+	echo "make rpm     build the package for Red Hat 9 and its relatives, and a tar archive of the same files"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 15 minutes, and one build of the last release"
@@ -59,7 +60,7 @@ deps-test:
 	scripts/deps.sh $(test_tools)
 
 deps-system:
-	scripts/deps.sh $(test_tools) system browser
+	scripts/deps.sh $(test_tools) system browser rpm
 
 deps-lint:
 	scripts/deps.sh build lint deny machete helm ruff mypy
@@ -85,8 +86,12 @@ deb: binary
 	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
+rpm: binary
+	scripts/deps.sh package rpm
+	scripts/rpm.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/rpm"
+
 test-package: binary
-	scripts/deps.sh package container
+	scripts/deps.sh package container rpm
 	exec scripts/package-test.sh "$(CARGO_TARGET_DIR)/release/tidewater" $(ARGS)
 
 csi-binaries: deps-build
@@ -200,7 +205,7 @@ eval: eval-traces build
 seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(stuck_volumes_) | test(holders_never_write_together) \
   | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
-long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/) | test(fresh_seeds_)
+long_tests = test(/^(setup|failover|demo|during_restore|red_hat|guests|holders|virtual_machine)::/) | test(fresh_seeds_)
 
 jepsen: deps-system
 	$(call release,tidewater-jepsen)

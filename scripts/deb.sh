@@ -11,18 +11,11 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 umask 022
-chmod 0755 "$stage"
 
-"$root/scripts/install.sh" "$binary" "$stage/usr"
-"$root/scripts/install-hook.sh" /usr "$stage"
-gzip -9n "$stage"/usr/share/man/man1/*.1
+"$root/scripts/stage.sh" "$binary" "$stage" /lib/systemd/system
 cat "$root/LICENSE-MIT" >"$stage/usr/share/doc/tidewater/copyright"
-install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*
-install -D -m 0644 -t "$stage/etc/tidewater" "$root"/packaging/config/*
-# They hold the credentials of the repository. systemd reads them as root.
-chmod 0600 "$stage"/etc/tidewater/backup*.env
-install -d "$stage/etc/tidewater/programs"
-install -D -m 0755 -t "$stage/DEBIAN" "$root"/packaging/debian/{postinst,prerm}
+install -D -m 0755 "$root/packaging/scripts/after-install.sh" "$stage/DEBIAN/postinst"
+install -m 0755 "$root/packaging/scripts/before-removal.sh" "$stage/DEBIAN/prerm"
 (cd "$stage" && find etc -type f -printf '/%p\n' | sort) >"$stage/DEBIAN/conffiles"
 
 version=$("$binary" version -o name)
@@ -34,8 +27,8 @@ Version: $version
 Architecture: $architecture
 Maintainer: ${DEBFULLNAME:-Tidewater maintainers} <${DEBEMAIL:-root@localhost}>
 Installed-Size: $(du -sk "$stage" | cut -f 1)
-Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, procps
-Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client, qemu-utils, bzip2, xz-utils, zstd
+Depends: libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, passwd, procps, util-linux, xfsprogs
+Suggests: e2fsprogs, fuse3, libnbd-bin, nbd-client, qemu-utils, smartmontools, bzip2, xz-utils, zstd
 Section: admin
 Priority: optional
 Description: distributed block store that moves data before the load arrives

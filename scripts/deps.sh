@@ -102,6 +102,9 @@ package_needs='
 binutils strip
 patchelf patchelf
 '
+rpm_needs='
+rpm rpmbuild
+'
 image_needs='
 ca-certificates /usr/share/ca-certificates/mozilla
 curl curl

@@ -2,8 +2,14 @@
 # Stops the services on removal. An upgrade leaves them running, so that they can be restarted one at a time.
 # Data and the service account are never deleted.
 set -e
+# dpkg passes an action, and RPM the number of versions that will remain.
+case $1 in
+  remove | 0) ;;
+  *) exit 0 ;;
+esac
+
 # A mount would hang without the local servers, and only the binary can release it. A broken binary must not block removal.
-if [ "$1" = remove ] && devices=$(tidewater volume device list -o name) && [ -n "$devices" ]; then
+if devices=$(tidewater volume device list -o name) && [ -n "$devices" ]; then
   echo "error: cannot remove tidewater while this machine uses volumes; unmount or detach them first:" >&2
   tidewater volume device list >&2
   exit 1
@@ -20,10 +26,12 @@ refuse_with_clients() {
   exit 1
 }
 
-if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
+if [ -d /run/systemd/system ]; then
   refuse_with_clients tidewater-gateway.service /var/lib/tidewater-gateway
   refuse_with_clients tidewater.service /var/lib/tidewater/local
   systemctl stop --quiet 'tidewater-agent@*.service' 'tidewater-redirector@*.service' || true
+  systemctl stop --quiet 'tidewater-restore@*.service' || true
+  systemctl disable --quiet 'tidewater-restore@.service' || true
   systemctl disable --quiet 'tidewater-agent@.service' 'tidewater-redirector@.service' || true
   systemctl stop --quiet 'tidewater-backup@*.timer' 'tidewater-backup*@*.service' || true
   systemctl disable --quiet 'tidewater-backup@.timer' || true
