@@ -586,6 +586,28 @@ fn a_freeze_ends_when_its_command_or_its_helper_is_killed() {
 }
 
 #[test]
+fn btrfs_is_frozen_and_unmounted_despite_its_anonymous_device_number() {
+    if !is_possible(&["mkfs.btrfs", "truncate"]) {
+        return;
+    }
+    if !fs::read_to_string("/proc/filesystems").expect("readable").contains("btrfs") {
+        eprintln!("skipped: this kernel has not loaded btrfs");
+        return;
+    }
+    let host = Host::start();
+    host.shell().run("truncate -s 128M image; mkfs.btrfs -q image");
+    host.ok("volume import ./image v");
+    host.ok("volume mount v ./mnt");
+    fs::write(host.path("mnt/file"), "unsynced").expect("written");
+    host.ok("snapshot create v@frozen --freeze");
+    host.ok("volume unmount ./mnt");
+    host.ok("snapshot mount v@frozen ./mnt");
+    assert_eq!(fs::read_to_string(host.path("mnt/file")).expect("readable"), "unsynced");
+    host.ok("volume unmount ./mnt");
+    host.assert_released();
+}
+
+#[test]
 fn the_mounting_guide_runs() {
     if reran_on_tls() || !is_possible(&[]) {
         return;

@@ -25,7 +25,7 @@ use crate::{
     error::{Context as _, Error, Result, step},
     helper::Task,
     loop_device,
-    target::{Source, Target, isolate_mounts, mounted, unmount},
+    target::{Source, Target, device_number, isolate_mounts, mounted, unmount},
 };
 
 const SECTOR_BYTES: u64 = 512;
@@ -66,7 +66,7 @@ impl Mount {
         let Some(row) = mounted(path)? else { return Ok(None) };
         if self.directory.is_some() {
             let is_read_only = row.mount_options.contains_key("ro");
-            return Ok(self.is_on(Some(&row.majmin)).then_some(is_read_only));
+            return Ok(self.is_on(Some(&device_number(&row))).then_some(is_read_only));
         }
         let number = |path: &Path| {
             let found = path.metadata().ok().filter(|found| found.file_type().is_block_device());

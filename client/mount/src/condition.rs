@@ -3,7 +3,11 @@
 use std::path::Path;
 
 use crate::{
-    control::Mount, file_system::FileSystem, helper::Task, registry::file, target::mounted,
+    control::Mount,
+    file_system::FileSystem,
+    helper::Task,
+    registry::file,
+    target::{device_number, mounted},
 };
 
 /// The options with which the kernel marks a file system that has stopped accepting writes.
@@ -12,7 +16,7 @@ const FAILED_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
 impl Mount {
     pub(crate) fn is_marked_failed(&self) -> bool {
         let row = self.directory.as_ref().and_then(|directory| mounted(directory).ok()?);
-        let row = row.filter(|row| !self.read_only && self.is_on(Some(&row.majmin)));
+        let row = row.filter(|row| !self.read_only && self.is_on(Some(&device_number(row))));
         row.is_some_and(|row| {
             FAILED_OPTIONS.iter().any(|&name| row.super_options.contains_key(name))
         })

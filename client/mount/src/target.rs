@@ -15,7 +15,7 @@ use crate::{
     error::{Context as _, Error, Result, step},
     file_system::FileSystem,
     grow, loop_device, nbd,
-    partition::Partition,
+    partition::{LogicalVolume, Partition},
     sys::unshare_mounts,
 };
 
@@ -81,9 +81,22 @@ pub(crate) struct Usage {
     /// The partition that is mounted. The block device covers nothing else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<Partition>,
+    /// The logical volume that is mounted instead of a partition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) logical_volume: Option<LogicalVolume>,
+    /// What the user should know about the parts of the volume that are not mounted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
     /// All partitions when the volume was attached, if its table was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) partitions: Option<Vec<Partition>>,
+}
+
+impl Usage {
+    /// The range in which the file system starts, or `None` if it has the entire volume.
+    pub(crate) fn start(&self) -> Option<Partition> {
+        self.logical_volume.as_ref().map(LogicalVolume::first_piece).or(self.partition)
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -194,7 +207,17 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 
 /// The `major:minor` number of the device that is mounted at `directory`.
 pub(crate) fn mounted_device(directory: &Path) -> Result<Option<String>> {
-    Ok(mounted(directory)?.map(|row| row.majmin))
+    Ok(mounted(directory)?.as_ref().map(device_number))
+}
+
+/// The `major:minor` number of a mount's block device. The table has an anonymous number for btrfs, which can span
+/// several devices.
+pub(crate) fn device_number(row: &MountInfo) -> String {
+    let source = row.mount_source.as_deref().filter(|_| row.fs_type == "btrfs");
+    match source.and_then(|source| Path::new(source).metadata().ok()).map(|found| found.rdev()) {
+        None | Some(0) => row.majmin.clone(),
+        Some(number) => format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)),
+    }
 }
 
 /// The topmost mount at `directory`. Reads only the mount table, because the file system may be dead.
