@@ -31,6 +31,15 @@ subtest 'a second start is refused' => sub {
     ok($source->write_block($path, 'running'));
 };
 
+subtest 'a start waits for the device that a clone has left on another host' => sub {
+    my $cloner = Host->start('pve5', idle_seconds => 3);
+    my $starter = Host->start('pve6', is_task => 1);
+    my $disk = allocate(111);
+    $cloner->activate($disk);
+    is($starter->error_of('activate_volumes', [$disk]), '');
+    is(holders(111), 'pve6');
+};
+
 subtest 'a guest migrates there and back, with a busy and an idle disk' => sub {
     my @disks = map { allocate($_) } 101, 102;
     my ($path) = $source->activate(@disks);

@@ -19,6 +19,7 @@ our $IDLE_SECONDS = 60;
 my $CLUSTER_WAIT_SECONDS = 60;
 # Proxmox does not always wait for QEMU and swtpm to exit before it deactivates their disks.
 our $USERS_WAIT_SECONDS = 10;
+my $DETACH_WAIT_SECONDS = 20;
 my $GROWTH_WAIT_SECONDS = 30;
 my $POLL_SECONDS = 0.1;
 
@@ -87,6 +88,21 @@ my sub withdraw ($disk) {
     return;
 }
 
+# Proxmox can leave a disk active on the host that its stopped guest has left, for example after a clone. Waits until that
+# device has detached itself. Returns the last failure, or undef.
+my sub attach_after_idle_device ($disk) {
+    my @holders = tidewater($disk->scfg, qw(attach list), $disk->volume)->{items}->@*;
+    my ($holder) = grep { $_->{program} eq 'vm/' . $disk->owner } @holders;
+    warn "waiting for host '$holder->{host}' to release disk '" . $disk->volid . "'\n" if $holder;
+    my $deadline = now() + ($holder ? $IDLE_SECONDS + $DETACH_WAIT_SECONDS : 0);
+    my $failure;
+    do {
+        sleep(1);
+        $failure = attach($disk, undef);
+    } while ($failure && $failure->{code} eq 'Conflict' && now() < $deadline);
+    return $failure;
+}
+
 # Returns the path of the device. The destination of a live migration shares the volume with its source.
 sub activate ($disk, $snapname = undef, $is_destination = 0) {
     my $lock = exclude_others($disk);
@@ -97,6 +113,8 @@ sub activate ($disk, $snapname = undef, $is_destination = 0) {
         tidewater($disk->scfg, qw(attach announce --expires-in=1m), $disk->volume);
         $failure = attach($disk, $snapname);
         withdraw($disk) if $failure;
+    } elsif ($failure && $failure->{code} eq 'Conflict' && is_task() && !$snapname) {
+        $failure = attach_after_idle_device($disk);
     }
     die $failure->{message} if $failure;
     $activated_at{ $disk->path($snapname) } = now() if is_task();
