@@ -152,6 +152,7 @@ fn a_host_of_three_is_maintained_and_another_is_replaced_under_its_name() {
     assert_eq!(site.json("node show h2")["primaries"], 0);
     assert_eq!(site.host("h2")["roles"], json!(["chunkserver", "voter"]));
     site.shell.await_code("tidewater host maintenance start h1 --timeout 2s", CONFLICT);
+    run(&site.cluster, "node uncordon h2").expect_code(CONFLICT);
     let second = [Daemon::Meta(1), Daemon::Chunkserver(1)];
     site.cluster.kill_together(&second).unwrap();
     site.write(2);

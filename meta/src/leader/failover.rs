@@ -87,7 +87,7 @@ fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term:
     let mut paused = Vec::new();
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
         let supervisor = term.supervisors.entry(name.clone()).or_default();
-        if supervisor.lacks_standby(row, consensus.now()) {
+        if supervisor.lacks_standby(state, row, consensus.now()) {
             without_standby.push(checks::programs::no_standby(name));
         }
         paused.extend(checks::programs::paused(name, row));

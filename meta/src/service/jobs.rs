@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc::{self, jobs_server},
 };
 
-use super::{access, run_to_completion, unary_service, volumes, wire::find_volume};
+use super::{access, live, run_to_completion, unary_service, volumes, wire::find_volume};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::{
@@ -37,6 +37,13 @@ unary_service! {
     finish_import(consensus; AttachmentRequest) -> Volume;
     check_import_space(consensus, jobs; ImportSpaceRequest) -> Empty;
     report_job(consensus; JobProgress) -> Empty;
+    begin_live_restore(consensus, jobs; BeginLiveRestoreRequest) -> Volume in live;
+    claim_live_restore(consensus; ClaimLiveRestoreRequest) -> Empty in live;
+    report_live_restore(consensus, jobs; LiveJobReport) -> LiveJobStatus in live;
+    want_chunk(consensus, jobs; WantChunkRequest) -> WantChunkReply in live;
+    take_demands(consensus, jobs; AttachmentRequest) -> Demands in live;
+    answer_demand(consensus, jobs; DemandAnswer) -> Empty in live;
+    list_live_sources(consensus; Empty) -> LiveSources in live;
 }
 
 async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
@@ -51,6 +58,7 @@ fn describe(state: &ClusterState, job: Job) -> rpc::Job {
     let undo = locked.and_then(|volume| {
         state.snapshots.rows.get(&SnapshotKey { volume, id: state.jobs.undo(volume)? })
     });
+    let group = locked.map(|volume| state.rollback_group(volume)).unwrap_or_default();
     rpc::Job {
         id: job.id.to_string(),
         kind: job.id.kind().to_owned(),
@@ -63,6 +71,7 @@ fn describe(state: &ClusterState, job: Job) -> rpc::Job {
         reserved_bytes: job.reserved.into_values().fold(0, u64::saturating_add),
         started_ms: job.started_ms,
         locks_volume: locked.is_some(),
+        rollback_group: group.into_iter().map(|id| state.volume_name(id).to_owned()).collect(),
         undo_snapshot: undo.map(|row| row.name.clone()).unwrap_or_default(),
     }
 }
@@ -112,7 +121,9 @@ async fn cancel_job(
             Command::Migration(migration::Op::RollBack { id, actor, cause })
         }
         JobId::Drain(server) => Command::UpdateServer(UpdateServer {
-            cordoned: Some(false),
+            // A host in maintenance stays cordoned.
+            cordoned: Some(consensus.view().state.maintenance_ms(server).is_some()),
+            draining: Some(false),
             ..UpdateServer::of(server)
         }),
         JobId::DeviceDrain(server, device) => {
@@ -166,41 +177,61 @@ async fn lock_rollback(
     snapshotter: &Arc<Snapshotter>,
     request: rpc::AttachmentRequest,
 ) -> Reply<rpc::Empty> {
+    let session = SessionId(request.session);
+    lock(consensus, snapshotter, vec![session], Command::Job(Op::LockRollback { session })).await
+}
+
+/// Takes the undo snapshots of the prepared rollbacks of `sessions`, and then locks their volumes with `command`.
+pub(super) async fn lock(
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
+    sessions: Vec<SessionId>,
+    command: Command,
+) -> Reply<rpc::Empty> {
     let consensus = Arc::clone(consensus);
     let snapshotter = Arc::clone(snapshotter);
     // An abandoned cut would hold writes until it expires.
-    run_to_completion(
-        async move { lock(&consensus, &snapshotter, SessionId(request.session)).await },
-    )
+    run_to_completion(async move {
+        consensus.linearized().await?;
+        let mut taken = Vec::new();
+        let work = async {
+            for session in sessions {
+                taken.extend(take_undo(&consensus, &snapshotter, session).await?);
+            }
+            consensus.execute(command).await
+        };
+        let locked = work.await;
+        if matches!(locked, Err(Failure::Rejected(_))) {
+            // A job may have been cleaned up before its snapshot existed. A snapshot that a lock needs is not deleted.
+            for (volume, name) in taken {
+                let actor = "rollback".into();
+                let delete = crate::state::snapshot::Op::Delete { volume, name, actor };
+                drop(consensus.propose(Command::Snapshot(delete)).await);
+            }
+        }
+        locked
+    })
     .await
 }
 
-async fn lock(
+/// Returns the names of the volume and of its new undo snapshot, or `None` if the rollback needs none.
+async fn take_undo(
     consensus: &Consensus,
     snapshotter: &Snapshotter,
     session: SessionId,
-) -> Reply<rpc::Empty> {
-    consensus.linearized().await?;
+) -> Reply<Option<(String, String)>> {
     let undo = {
         let state = &consensus.view().state;
         let (id, _) = of_session(state, session)?;
         state.volumes.get(&id).map(|row| row.name.clone()).zip(state.jobs.pending_undo(id))
     };
-    let Some((volume, name)) = undo else {
-        return run(consensus, Op::LockRollback { session }).await;
-    };
-    let volumes = vec![volume.clone()];
-    let request = session.0;
-    let owner = access::owner();
-    let args = Begin { volumes, name: name.clone(), request, owner, ..Begin::default() };
-    snapshot::create(consensus, snapshotter, args).await?;
-    let locked = run(consensus, Op::LockRollback { session }).await;
-    if matches!(locked, Err(Failure::Rejected(_))) {
-        // The job may have been cleaned up before its snapshot existed. A snapshot that a lock needs is not deleted.
-        let delete = crate::state::snapshot::Op::Delete { volume, name, actor: "rollback".into() };
-        drop(consensus.propose(Command::Snapshot(delete)).await);
+    if let Some((volume, name)) = undo.clone() {
+        let volumes = vec![volume];
+        let owner = access::owner();
+        let args = Begin { volumes, name, request: session.0, owner, ..Begin::default() };
+        snapshot::create(consensus, snapshotter, args).await?;
     }
-    locked
+    Ok(undo)
 }
 
 async fn begin_import(

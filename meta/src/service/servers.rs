@@ -313,6 +313,12 @@ pub(super) async fn set_server(
 ) -> Reply<rpc::Empty> {
     let server = ServerId(request.server);
     let rpc::SetServerRequest { cordoned, draining, .. } = request;
+    if cordoned == Some(false) && consensus.view().state.maintenance_ms(server).is_some() {
+        return Err(Rejected::conflict(format!(
+            "the host of {server} is in maintenance; `tidewater host maintenance end` returns it to service"
+        ))
+        .into());
+    }
     let update = UpdateServer { cordoned, draining, ..UpdateServer::of(server) };
     let _admission =
         if draining == Some(true) { Some(admit_drain(jobs, server).await?) } else { None };

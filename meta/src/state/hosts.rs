@@ -124,6 +124,10 @@ impl ClusterState {
         self.hosts.withdrawn.get(&name.to_owned())
     }
 
+    pub(crate) fn is_in_maintenance(&self, host: &str) -> bool {
+        self.withdrawal(host).is_some_and(|row| row.purpose != Purpose::Removal)
+    }
+
     /// Whether the meta node's host is in maintenance or is being removed.
     pub(crate) fn is_meta_withdrawn(&self, id: u64) -> bool {
         self.hosts.withdrawn.values().any(|row| row.meta_nodes.contains(&id))

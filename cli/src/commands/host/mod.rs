@@ -115,8 +115,10 @@ async fn maintain(
             let name = find(hosts, &host)?.name;
             let rebuild_after_ms = rebuild_after.0.as_millis().try_into().unwrap_or(u64::MAX);
             let request = rpc::HostMaintenanceRequest { name, force, rebuild_after_ms };
-            drive(context, || cluster.start_host_maintenance(request.clone())).await?;
-            report(&format!("{} is in maintenance, and may be stopped", request.name));
+            let notes = drive(context, || cluster.start_host_maintenance(request.clone())).await?;
+            // Each note names something that stopping the host would interrupt.
+            let verdict = if notes.is_empty() { "and may be stopped" } else { "but still in use" };
+            report(&format!("{} is in maintenance, {verdict}", request.name));
         }
         MaintenanceVerb::End { host, force } => {
             let name = find(hosts, &host)?.name;
@@ -199,8 +201,8 @@ fn parts(host: &rpc::Host) -> String {
 }
 
 /// Repeats `step` until nothing is awaited. A refusal may last for the timeout, because a replica set that is changing
-/// causes one too.
-async fn drive<F>(context: &Context, step: impl Fn() -> F) -> Result<(), Failure>
+/// causes one too. Reports and returns the last step's notes.
+async fn drive<F>(context: &Context, step: impl Fn() -> F) -> Result<Vec<String>, Failure>
 where
     F: Future<Output = Result<rpc::HostProgress, MetaError>>,
 {
@@ -222,7 +224,7 @@ where
             for note in &notes {
                 report(note);
             }
-            return Ok(());
+            return Ok(notes);
         }
         if waits_for != reported && Instant::now() >= next_report {
             for awaited in waits_for.iter().filter(|&awaited| !reported.contains(awaited)) {

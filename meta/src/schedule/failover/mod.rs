@@ -63,12 +63,19 @@ impl Heard {
     }
 
     /// Why the agent cannot be promoted.
-    pub(crate) fn obstacle(&self, row: &Supervised, now: Millis) -> Option<&'static str> {
+    pub(crate) fn obstacle(
+        &self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+    ) -> Option<&'static str> {
         let is_holder = row.holder.as_ref().is_some_and(|h| h.run == self.report.agent.run);
         if !self.is_fresh(row, now) {
             Some("is silent")
         } else if !self.report.standby || is_holder && self.report.generation != row.generation {
             Some("is not a standby")
+        } else if state.is_in_maintenance(&self.report.agent.topology.host) {
+            Some("is on a host in maintenance")
         } else if !self.report.reaches_storage() {
             Some("does not reach the storage")
         } else {
@@ -125,7 +132,7 @@ impl Supervisor {
         row: &Supervised,
         now: Millis,
     ) -> Vec<&Heard> {
-        let mut found: Vec<_> = self.agents().filter(|a| a.obstacle(row, now).is_none()).collect();
+        let mut found: Vec<_> = self.standbys(state, row, now).collect();
         found.sort_by_cached_key(|heard| {
             let Report { agent, progress, .. } = &heard.report;
             (
@@ -139,15 +146,26 @@ impl Supervisor {
         found
     }
 
-    fn standbys(&self, row: &Supervised, now: Millis) -> impl Iterator<Item = &Heard> {
-        self.agents().filter(move |heard| heard.obstacle(row, now).is_none())
+    /// The available standbys, in no order.
+    pub(crate) fn standbys(
+        &self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+    ) -> impl Iterator<Item = &Heard> {
+        self.agents().filter(move |heard| heard.obstacle(state, row, now).is_none())
     }
 
     /// Whether the program has served without a standby for as long as an agent may be silent. Call it regularly.
-    pub(crate) fn lacks_standby(&mut self, row: &Supervised, now: Millis) -> bool {
+    pub(crate) fn lacks_standby(
+        &mut self,
+        state: &ClusterState,
+        row: &Supervised,
+        now: Millis,
+    ) -> bool {
         let holder = row.holder.as_ref().filter(|_| row.phase == Phase::Serving);
         let is_alone = holder.is_some_and(|holder| {
-            self.standbys(row, now).all(|heard| heard.report.agent.run == holder.run)
+            self.standbys(state, row, now).all(|heard| heard.report.agent.run == holder.run)
         });
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
         self.alone_since.is_some_and(|since| now.saturating_sub(since) >= row.policy.dead_after_ms)
@@ -197,7 +215,7 @@ impl Supervisor {
         }
 
         let is_cut_off = report.is_some_and(|report| !report.reaches_storage())
-            && self.standbys(row, now).next().is_some();
+            && self.standbys(state, row, now).next().is_some();
         self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
         let lasted = |since: Millis| now.saturating_sub(since) >= row.policy.dead_after_ms;
         if let Some(failure) = failure {
@@ -209,13 +227,20 @@ impl Supervisor {
             // The holder's silence counts only for the time in which the leader heard a standby. Otherwise the leader
             // itself may have been stalled, cut off or newly elected.
             let reason = format!("instance {instance} is silent");
-            if self.standbys(row, now).any(|standby| lasted(standby.since)) {
+            if self.standbys(state, row, now).any(|standby| lasted(standby.since)) {
                 return self.fail_over(state, row, now, reason);
             }
             return Decision::Wait(format!("{reason}, and no standby is available"));
         } else if self.cut_off_since.is_some_and(lasted) {
             let reason = format!("instance {instance} does not reach the storage");
             return self.fail_over(state, row, now, reason);
+        }
+        if row.phase == Phase::Serving
+            && state.is_in_maintenance(&holder.topology.host)
+            && let Some(best) = self.candidates(state, row, now).first()
+        {
+            let to = best.report.agent.instance.clone();
+            return Decision::Propose(Transition::Switchover { to });
         }
         match row.phase {
             Phase::Fencing if is_fenced(state, row) => Decision::Propose(Transition::Fenced),

@@ -4,11 +4,12 @@ use super::*;
 use crate::{
     state::{
         command::{Active, Attach, Command, CreateSegment},
-        failover::{Definition, FailoverPolicy, Op},
+        failover::{Definition, FailoverPolicy, HostArguments, Op},
+        hosts::{self, Purpose},
         outcome::{Applied, Outcome, Rejected},
         rows::{AttachMode, AttachState, Holder, Liveness},
     },
-    testing::{World, volume},
+    testing::{World, volume, withdrawal},
 };
 
 pub(super) const NAME: &str = "p";
@@ -16,7 +17,7 @@ pub(super) const VOLUMES: [VolumeId; 2] = [VolumeId(1), VolumeId(2)];
 
 fn define(name: &str, volumes: &[&str], policy: FailoverPolicy) -> Command {
     let volumes = volumes.iter().map(|&name| name.to_owned()).collect();
-    let definition = Definition { volumes, tcp_ports: Vec::new(), udp_ports: Vec::new(), policy };
+    let definition = Definition { volumes, policy, ..Definition::default() };
     Command::Failover(Op::Define { name: name.to_owned(), definition })
 }
 
@@ -157,6 +158,46 @@ fn the_closest_standby_starts_once_all_volumes_are_fenced_and_the_planner_sees_i
     let instances = &state.programs.get(&NAME.to_owned()).expect("registered").instances;
     assert!(instances.values().map(|instance| &instance.host).eq(["host-2"]));
     assert!(state.attachments.iter().map(|(_, a)| &a.holder.topology.host).eq(["host-2"; 2]));
+}
+
+#[test]
+fn a_program_leaves_a_host_in_maintenance_and_stays_away() {
+    let mut program = Program::new(FailoverPolicy::default());
+    let [first, second] = [3, 2].map(|host| standby(host, host));
+    program.pass(250, &[&first]);
+    let holder = program.serve(&first);
+    let maintenance = withdrawal(3, Purpose::Maintenance { rebuild_after_ms: 1 });
+    program.world.run(maintenance).expect("withdrawn");
+    program.pass(5_000, &[&holder]);
+    assert_eq!(program.row().phase, Phase::Serving, "the program has nowhere to go");
+
+    program.pass(250, &[&holder, &second]);
+    assert_eq!(program.row().phase, Phase::Stopping);
+    let released = Report { standby: true, progress: AgentProgress::Released, ..holder };
+    program.pass(500, &[&released, &second]);
+    assert_eq!((&*program.holder(), program.row().failovers), ("i2", 0));
+    program.serve(&second);
+
+    assert!(matches!(program.pass(10_000, &[&released]), Decision::Wait(_)));
+    let end = Command::Host(hosts::Op::Return { name: "host-3".into() });
+    program.world.run(end).expect("returned");
+    program.pass(250, &[&released]);
+    assert_eq!(program.holder(), "i3");
+}
+
+#[test]
+fn host_arguments_are_bounded_and_change_while_the_program_runs() {
+    let mut program = Program::new(FailoverPolicy::default());
+    program.pass(250, &[&standby(3, 3)]);
+    for (word, is_valid) in [("--format", true), ("a\nb", false), (&"x".repeat(8_192), false)] {
+        let arguments = HostArguments { agent: vec![word.to_owned()], redirector: Vec::new() };
+        let volumes = vec!["a".into(), "b".into()];
+        let definition = Definition { volumes, arguments, ..Definition::default() };
+        let command = Command::Failover(Op::Define { name: NAME.to_owned(), definition });
+        assert_eq!(command.required_level(), tidewater_proto::feature_level::RELEASE_0_5);
+        assert_eq!(program.world.run(command).is_ok(), is_valid);
+        assert_eq!(program.row().arguments.agent, ["--format"]);
+    }
 }
 
 #[test]

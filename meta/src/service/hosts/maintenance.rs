@@ -16,8 +16,8 @@ use tidewater_proto::{
 
 use super::{check_stays, list, meta_ids, move_leadership, server_ids, waiting, withdraw};
 use crate::{
-    consensus::Reply,
-    leader::{health::Reviewer, jobs::Jobs},
+    consensus::{Consensus, Reply},
+    leader::{failover::Failover, health::Reviewer, jobs::Jobs},
     service::{health::blocking, outages},
     state::{
         ClusterState,
@@ -32,6 +32,7 @@ const HANDOVERS_MAX: usize = 64;
 pub(super) async fn start_host_maintenance(
     reviewer: &Arc<Reviewer>,
     jobs: &Jobs,
+    failover: &Failover,
     request: rpc::HostMaintenanceRequest,
 ) -> Reply<rpc::HostProgress> {
     let consensus = &reviewer.consensus;
@@ -43,7 +44,12 @@ pub(super) async fn start_host_maintenance(
     let meta_nodes = meta_ids(&host);
     let obstacle =
         blocking(reviewer, move |reviewer| outages::obstacle(reviewer, &name, &meta_nodes));
-    let obstacle = obstacle.await?.filter(|_| !request.force);
+    let obstacle = obstacle.await?;
+    let programs = active_programs(consensus, failover, &host.name)?;
+    let stranded = programs.iter().find(|program| !program.has_standby).map(|program| {
+        format!("program {:?} runs there, and has no standby on another host", program.name)
+    });
+    let obstacle = obstacle.or(stranded).filter(|_| !request.force);
     if let Some(refusal) = obstacle.clone().filter(|_| host.mode() == Mode::InService) {
         return Ok(rpc::HostProgress { refusal, ..Default::default() });
     }
@@ -63,14 +69,53 @@ pub(super) async fn start_host_maintenance(
         return Ok(waiting(vec![awaited]));
     }
     let mut progress = waiting(obstacle.into_iter().collect());
-    progress.waits_for.extend(move_leadership(consensus, &reviewer.probed).await);
-    if host.attachments > 0 {
+    let moving = programs.iter().filter(|program| program.has_standby);
+    progress.waits_for.extend(
+        moving.map(|program| format!("program {:?} must move to another host", program.name)),
+    );
+    // A new leader would have to hear from the agents again before it could move their programs.
+    if programs.iter().all(|program| !program.has_standby) {
+        progress.waits_for.extend(move_leadership(consensus, &reviewer.probed).await);
+    }
+    let in_use =
+        consensus.view().state.attachments_on(&host.name).filter(|a| !a.is_probe()).count();
+    if in_use > 0 {
         progress.notes.push(format!(
-            "the host has {}; stop or move their programs first (see `tidewater attach list`)",
-            counted(host.attachments, "attachment")
+            "the host has {}; stop or move their programs before you stop it (see `tidewater attach list`)",
+            counted(in_use, "attachment")
         ));
     }
     Ok(progress)
+}
+
+/// A supervised program whose active instance is on the host. Its supervisor moves it once the maintenance is recorded.
+struct ActiveProgram {
+    name: String,
+    /// Whether a standby on another host can take over.
+    has_standby: bool,
+}
+
+fn active_programs(
+    consensus: &Consensus,
+    failover: &Failover,
+    host: &str,
+) -> Reply<Vec<ActiveProgram>> {
+    let term = consensus.check_leads()?;
+    let now = consensus.now();
+    let state = &consensus.view().state;
+    let term = failover.lead(term);
+    let mut found = Vec::new();
+    for (name, row) in state.failover.programs.iter() {
+        if row.holder.as_ref().is_some_and(|holder| holder.topology.host == host) {
+            let has_standby = term.supervisors.get(name).is_some_and(|supervisor| {
+                supervisor
+                    .standbys(state, row, now)
+                    .any(|heard| heard.report.agent.topology.host != host)
+            });
+            found.push(ActiveProgram { name: name.clone(), has_standby });
+        }
+    }
+    Ok(found)
 }
 
 /// Moves each primary on the host to the reliable member that has the fewest primaries.

@@ -27,7 +27,7 @@ unary_service! {
     hosts_server::Hosts, hosts_server::HostsServer<Service>;
     get_host_names(consensus; HostNamesRequest) -> HostNames in list;
     list_hosts(config, reviewer; Empty) -> HostList in list;
-    start_host_maintenance(reviewer, jobs; HostMaintenanceRequest) -> HostProgress in maintenance;
+    start_host_maintenance(reviewer, jobs, failover; HostMaintenanceRequest) -> HostProgress in maintenance;
     end_host_maintenance(reviewer; HostMaintenanceRequest) -> HostProgress in maintenance;
     begin_host_removal(reviewer, jobs; Host) -> Empty in removal;
     cancel_host_removal(consensus; Host) -> Empty in removal;
