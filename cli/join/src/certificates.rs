@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tidewater_base::failure::{Code, Failure};
 use tidewater_ca::{Authority, Delegation, Draft};
-use tidewater_client::Cluster;
+use tidewater_client::{Cluster, MetaCode, MetaError};
 use tidewater_proto::{
     rpc::{self, offer_issuer_key_reply::KeyState},
     tls::{
@@ -140,6 +140,34 @@ fn create_authority(ca: &Path) -> Result<(), Failure> {
     let renamed =
         fs::rename(&unfinished, ca).and_then(|()| fs::File::open(ca.join(".."))?.sync_all());
     renamed.map_err(|error| files::failed("create", ca, error))
+}
+
+/// The cluster's refusals say what to do, so the general hint would mislead.
+pub fn refusal(error: MetaError) -> Failure {
+    if error.code == MetaCode::Conflict {
+        Failure::new(Code::Conflict, error.message)
+    } else {
+        error.into()
+    }
+}
+
+/// Has the cluster sign `draft`, and writes a TLS directory.
+pub async fn issue_into(
+    cluster: &Cluster,
+    mut draft: Draft,
+    out: &Path,
+) -> Result<tidewater_ca::Certificate, Failure> {
+    draft.succeed(out)?;
+    let rpc::CertificateChain { pem, mut trusted } =
+        cluster.issue_certificate(draft.request()).await.map_err(refusal)?;
+    let chain =
+        Certificate::parse_chain(pem.as_bytes()).context("the new certificate is malformed")?;
+    if Identity::of_certificate(&chain[0].der).is_ok_and(|holder| holder.role != Role::Server) {
+        // QEMU looks for the issuer of its own certificate only in `ca-cert.pem`.
+        trusted.extend(chain.get(1).map(Certificate::pem));
+    }
+    draft.write(out, &trusted, &pem)?;
+    Ok(tidewater_ca::Certificate::from(&chain[0]))
 }
 
 /// Delegates from the CA in `ca`, unless the cluster can already issue.

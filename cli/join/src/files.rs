@@ -81,6 +81,15 @@ pub(super) fn write(
     mode: u32,
     owner: Option<&Account>,
 ) -> Result<(), Failure> {
+    write_bytes(path, contents.as_bytes(), mode, owner)
+}
+
+pub(super) fn write_bytes(
+    path: &Path,
+    contents: &[u8],
+    mode: u32,
+    owner: Option<&Account>,
+) -> Result<(), Failure> {
     let previous = fs::metadata(path).ok().map(|old| (old.uid(), old.gid()));
     let prepare = &|file: &File| {
         if let Some((uid, gid)) = owner.map(|owner| (owner.uid, owner.gid)).or(previous) {

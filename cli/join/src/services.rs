@@ -8,17 +8,13 @@ use tidewater_base::{
     failure::{Code, Failure},
     process::{PARENT_VARIABLE, runtime, stop_signal},
 };
-use tidewater_proto::tls::HOST_CONSOLE_DIR;
+use tidewater_proto::{shell::quoted, tls::HOST_CONSOLE_DIR};
 use tokio::process::{Child, Command};
 
-use super::{
-    TOKEN_VARIABLE, checks,
-    machine::Machine,
-    settings::{meta_address, quoted},
-};
+use super::{TOKEN_VARIABLE, checks, machine::Machine, settings::meta_address};
 
 /// Exists while systemd manages the machine; see `sd_booted(3)`.
-const SYSTEMD_RUNS: &str = "/run/systemd/system";
+pub(super) const SYSTEMD_RUNS: &str = "/run/systemd/system";
 const POLL: Duration = Duration::from_millis(500);
 /// The same as the units' `TimeoutStopSec`.
 const STOP_TIMEOUT: Duration = Duration::from_mins(2);
@@ -158,18 +154,29 @@ pub(super) async fn disable_unused(machine: &Machine) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn systemctl(args: &[&str]) -> Result<String, Failure> {
+pub(super) async fn systemctl(args: &[&str]) -> Result<String, Failure> {
     let mut command = Command::new("systemctl");
     command.args(args).env_remove(TOKEN_VARIABLE).stdin(Stdio::null());
     let output = command.output().await.context("cannot run systemctl")?;
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
         let message = format!("`systemctl {}` failed: {}", args.join(" "), reason.trim());
-        return Err(Failure::new(Code::Other, message).hint(
-            "install the Debian package and run this command as root, or use --start foreground",
-        ));
+        return Err(Failure::new(Code::Other, message)
+            .hint("install the package and run this command as root, or use --start foreground"));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Enables and starts a unit. A running one is restarted only if `is_reconfigured`.
+pub(super) async fn start_unit(unit: &str, is_reconfigured: bool) -> Result<(), Failure> {
+    systemctl(&["enable", unit]).await?;
+    let verb = if is_reconfigured { "restart" } else { "start" };
+    systemctl(&[verb, unit]).await.map(drop).map_err(|failure| {
+        failure.hint(format!(
+            "`journalctl -u {}` has the cause, such as a full disk; correct it, and run this command again",
+            quoted(unit)
+        ))
+    })
 }
 
 /// The servers that this command has started.
@@ -191,13 +198,7 @@ impl Running {
         match start {
             Start::Systemd => {
                 let unit = service.unit();
-                systemctl(&["enable", &unit]).await?;
-                let verb = if is_reconfigured { "restart" } else { "start" };
-                systemctl(&[verb, &unit]).await.map_err(|failure| {
-                    failure.hint(format!(
-                        "`journalctl -u {unit}` has the cause, such as a full disk; correct it, and run this command again"
-                    ))
-                })?;
+                start_unit(&unit, is_reconfigured).await?;
                 self.units.push(unit);
             }
             Start::Foreground => {

@@ -2,11 +2,12 @@
 
 use axum::http::Uri;
 use serde::Serialize;
+use tidewater_join::refusal;
 use tidewater_proto::rpc;
 
 use super::{DEFAULT_LISTEN, origin::is_private};
 use crate::{
-    commands::{Context, cert::online::refusal, segment::actor},
+    commands::{Context, segment::actor},
     failure::Failure,
     output::{Format, escaped, item, line, time},
     units::Span,

@@ -13,13 +13,14 @@ use axum::http::HeaderMap;
 use tempfile::TempDir;
 use tidewater_ca::Draft;
 use tidewater_client::Cluster;
+use tidewater_join::refusal;
 use tidewater_proto::{
     rpc,
     tls::{self, Identity, Role, pki},
 };
 
 use super::api::Refusal;
-use crate::{commands::cert::online::refusal, failure::Failure};
+use crate::failure::Failure;
 
 /// Carries a login's token. A cookie would also reach every other port of the host.
 const HEADER: &str = "x-tidewater-login";

@@ -13,23 +13,28 @@ use tidewater_cli::harness::{
     isolate_mounts,
 };
 use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::rpc::{Durability, ProgramPhase};
+use tidewater_proto::{
+    host_name::CONFIG_VARIABLE,
+    rpc::{Durability, ProgramPhase},
+};
 
 use crate::{
     binary::{Ran, tidewater},
     golden::pin,
     markdown::page,
-    on_tls::reran_on_tls,
+    on_tls::{reran_on_tls, with_certificates},
     operations::section,
-    shell::{LIMIT, Shell},
+    shell::{Background, LIMIT, Shell},
     telemetry::await_output,
     tool::{can_mount, command, file, have},
 };
 
 /// The guide sections that this module runs.
-pub(crate) const SECTIONS: [&str; 4] = [
+pub(crate) const SECTIONS: [&str; 6] = [
     "Creating the database",
+    "Defining PostgreSQL",
     "Starting PostgreSQL",
+    "Connecting to PostgreSQL",
     "Switching PostgreSQL over",
     "Growing the database",
 ];
@@ -223,6 +228,55 @@ fn the_failover_demo_loses_no_increment() {
     assert!(ran.stdout.contains("200 increments acknowledged"), "{}", ran.stdout);
 }
 
+/// Runs `program install` with the configuration directory of `host`, and starts the processes that it prints.
+fn install_on(shell: &Shell, cluster: &Cluster, host: &str, command: &str) -> Vec<Background> {
+    shell.run(&format!("{CONFIG_VARIABLE}={host} {command} --timeout 1m 2>{host}.err"));
+    let printed = fs::read_to_string(cluster.directory().join(format!("{host}.err")));
+    let start = |line: &str| {
+        let line = line.trim().strip_prefix('(')?.strip_suffix(')')?;
+        let line =
+            line.replace("agent run pg", &format!("agent run pg --instance {host} --host {host}"));
+        Some(shell.start(&format!("bash -c {}", tidewater_proto::shell::quoted(&line))))
+    };
+    printed.expect("written").lines().filter_map(start).collect()
+}
+
+/// A repeated installation keeps a working certificate, and replaces a revoked one.
+fn check_reinstallation(shell: &Shell) {
+    let install =
+        format!("{CONFIG_VARIABLE}=c tidewater program install pg --only redirector --timeout 1m");
+    let certificate = "c/tls/pg/client-cert.pem";
+    shell.run(&format!(
+        "{install}; cp {certificate} first.pem; {install}; cmp {certificate} first.pem"
+    ));
+    shell.run("[ $(stat -c %a c/programs/pg.env) = 600 ] && ! grep AGENT c/programs/pg.env");
+    shell.run("tidewater cert revoke --cert first.pem --yes --timeout 1m");
+    shell.await_code(&format!("{install}; ! cmp -s {certificate} first.pem"), 0);
+    // A program's certificate cannot get another one.
+    let unprivileged =
+        format!("{CONFIG_VARIABLE}=d tidewater program install pg --tls-dir c/tls/pg --timeout 1m");
+    assert_eq!(shell.code_of(&unprivileged), Some(4), "{}", shell.printed());
+}
+
+/// Maintenance moves the program away from its active host, and keeps it away.
+fn check_maintenance(shell: &Shell, cluster: &Cluster) {
+    let before = cluster.await_serving("pg", 0, 1).expect("serves");
+    let host = &before.active_instance;
+    shell.run(&format!(
+        "tidewater host maintenance start {host} --timeout 1m 2>&1 | grep 'may be stopped'"
+    ));
+    let other = cluster.await_serving("pg", before.generation, 0).expect("serves").active_instance;
+    assert_ne!(other, *host);
+    let refusals = [
+        (format!("program switchover pg --to {host}"), "host in maintenance"),
+        (format!("host maintenance start {other} --timeout 2s"), "has no standby"),
+    ];
+    for (command, reason) in refusals {
+        shell.await_code(&format!("{{ ! tidewater {command}; }} 2>&1 | grep '{reason}'"), 0);
+    }
+    shell.run(&format!("tidewater host maintenance end {host} --timeout 1m"));
+}
+
 #[test]
 fn the_postgresql_guide_runs() {
     if reran_on_tls()
@@ -234,45 +288,48 @@ fn the_postgresql_guide_runs() {
     let versions = fs::read_dir("/usr/lib/postgresql").expect("installed").flatten();
     let installed: PathBuf = versions.map(|version| version.path()).max().expect("a version");
     let cluster = start();
-    let _mounts = Mounts::isolate(&cluster, &["data", "wal"]);
+    let _mounts = Mounts::isolate(&cluster, &["pg"]);
     let directory = cluster.directory().to_str().expect("UTF-8");
     fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).expect("changed");
-    let guide = page("docs/guides/postgresql.md");
-    let definition = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
-    fs::write(format!("{directory}/pg.toml"), definition.expect("a definition")).expect("written");
-    fs::write(format!("{directory}/pg.password"), "secret").expect("written");
-
     let mut shell = Shell::new(cluster.directory());
     let [program, redirector] = [(); 2].map(|()| shell.port().to_string());
+    let relocated = |text: &str| {
+        // Two passes, because one of the test's ports may contain the guide's other port.
+        text.replace("15432", "PROGRAM_PORT")
+            .replace("6432", &redirector)
+            .replace("PROGRAM_PORT", &program)
+            .replace("/srv", directory)
+            .replace("/usr/lib/postgresql/15", installed.to_str().expect("UTF-8"))
+            .replace("--pwprompt", &format!("--pwfile {directory}/pg.password"))
+            .replace("-k ''", "-k '' -c dynamic_shared_memory_type=sysv")
+    };
+    let guide = page("docs/guides/postgresql.md");
+    let definition = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let definition = relocated(definition.expect("a definition"));
+    fs::write(format!("{directory}/pg.toml"), definition).expect("written");
+    fs::write(format!("{directory}/pg.password"), "secret").expect("written");
+
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     shell.set("PGPASSWORD", "secret");
-    shell.set("PGHOST", "127.0.0.1");
-    shell.set("PGPORT", &program);
+    let delegate = "tidewater cert delegate --ca /var/lib/tidewater/ca --timeout 1m";
+    shell.run(&with_certificates(delegate).expect("on TLS"));
     let mut running = Vec::new();
     for text in SECTIONS.iter().flat_map(|title| section(title)) {
-        let text = text
-            .replace(":5432", &format!(":{program}"))
-            .replace("6432", &redirector)
-            .replace("/srv/pg", directory)
-            .replace("/etc/tidewater", directory)
-            .replace("/usr/lib/postgresql/15", installed.to_str().expect("UTF-8"));
-        if text.contains(" agent run ") {
-            let text = format!("{text} -k '' -c dynamic_shared_memory_type=sysv");
-            running.extend(
-                ["a", "b"].map(|id| {
-                    shell.start(&text.replace("--instance a", &format!("--instance {id}")))
-                }),
-            );
+        let text = relocated(&text);
+        if text.contains(" program install ") {
+            running.extend(install_on(&shell, &cluster, "a", &text));
+            // Both hosts share this machine's ports.
+            running.extend(install_on(&shell, &cluster, "b", &format!("{text} --only agent")));
             cluster
                 .await_serving("pg", 0, 1)
                 .unwrap_or_else(|e| panic!("{e}\n{}", shell.printed()));
-        } else if text.contains(" redirector run ") {
-            running.push(shell.start(&text));
-            shell.await_code(&format!("pg_isready -U postgres -p {redirector}"), 0);
+            shell.await_code(&format!("pg_isready -h 127.0.0.1 -U postgres -p {redirector}"), 0);
         } else {
             shell.run(&text);
         }
     }
+    check_reinstallation(&shell);
+    check_maintenance(&shell, &cluster);
     assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
     crate::transcript::assert_current(&SECTIONS, &shell.printed());
     let client = format!("-h 127.0.0.1 -p {redirector} -U postgres postgres");

@@ -18,7 +18,9 @@ use crate::{
         ClusterState,
         apply::failover::named,
         command::Command,
-        failover::{Agent, Definition, FailoverPolicy, Op, Phase, Supervised, Transition},
+        failover::{
+            Agent, Definition, FailoverPolicy, HostArguments, Op, Phase, Supervised, Transition,
+        },
         outcome::Rejected,
     },
 };
@@ -47,8 +49,10 @@ async fn apply_program(
         max_failovers: spec.max_failovers.unwrap_or(default.max_failovers),
         stable_after_ms: or(spec.stable_after_ms, default.stable_after_ms),
     };
+    let arguments =
+        HostArguments { agent: spec.agent_arguments, redirector: spec.redirector_arguments };
     let rpc::ProgramSpec { name, volumes, tcp_ports, udp_ports, .. } = spec;
-    let definition = Definition { volumes, tcp_ports, udp_ports, policy };
+    let definition = Definition { volumes, tcp_ports, udp_ports, policy, arguments };
     consensus.propose(Command::Failover(Op::Define { name: name.clone(), definition })).await?;
     describe(consensus, failover, consensus.check_leads()?, &name)
 }
@@ -122,7 +126,7 @@ fn target(
         return Ok(found.report.agent.clone());
     }
     let asked = supervisor.agents().find(|heard| heard.report.agent.instance == *to);
-    Err(match asked.and_then(|heard| heard.obstacle(row, now)) {
+    Err(match asked.and_then(|heard| heard.obstacle(&view.state, row, now)) {
         Some(obstacle) => Rejected::conflict(format!("instance {to:?} {obstacle}")),
         None if to.is_empty() => Rejected::conflict("no standby is available"),
         None => Rejected::not_found(format!("no agent runs instance {to:?}")),
@@ -218,6 +222,7 @@ fn spec(state: &ClusterState, name: &str, row: &Supervised) -> rpc::ProgramSpec 
         stop_timeout_ms: row.policy.stop_timeout_ms,
         max_failovers: Some(row.policy.max_failovers),
         stable_after_ms: row.policy.stable_after_ms,
+        ..Default::default()
     }
 }
 
@@ -250,11 +255,15 @@ fn describe(
     let holder = row.holder.as_ref();
     let others = supervisor.agents().filter(|a| holder.is_none_or(|h| h.run != a.report.agent.run));
     let mut agents: Vec<_> =
-        others.map(|a| agent(&a.report.agent, false, a.obstacle(row, now))).collect();
+        others.map(|a| agent(&a.report.agent, false, a.obstacle(state, row, now))).collect();
     agents.extend(holder.map(|holder| agent(holder, true, None)));
     agents.sort_by(|a, b| a.instance.cmp(&b.instance));
     Ok(rpc::SupervisedProgram {
-        spec: Some(spec(state, name, row)),
+        spec: Some(rpc::ProgramSpec {
+            agent_arguments: row.arguments.agent.clone(),
+            redirector_arguments: row.arguments.redirector.clone(),
+            ..spec(state, name, row)
+        }),
         phase: phase(row.phase).into(),
         generation: row.generation,
         active_instance: holder.map(|holder| holder.instance.clone()).unwrap_or_default(),

@@ -15,7 +15,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    rows::{AttachMode, AttachmentRow, Topology},
+    rows::{AttachMode, AttachmentRow, Topology, is_default},
     table::tables,
 };
 
@@ -24,6 +24,8 @@ pub(crate) const REQUEST_PREFIX: &str = "promotion/";
 
 tables! {
     programs: String => Supervised = 50,
+    /// The automatic failovers of each program since feature level 6.
+    totals: String => u64 = 51,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,6 +59,13 @@ impl Default for FailoverPolicy {
             stable_after_ms: 600_000,
         }
     }
+}
+
+/// The command-line arguments with which hosts install a program's agent and redirector.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostArguments {
+    pub(crate) agent: Vec<String>,
+    pub(crate) redirector: Vec<String>,
 }
 
 /// One run of an agent process, from its start to its exit.
@@ -93,15 +102,19 @@ pub(crate) struct Supervised {
     /// Automatic failovers since the last stable generation.
     pub(crate) failovers: u32,
     pub(crate) reason: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) arguments: HostArguments,
 }
 
 /// A program's definition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Definition {
     pub(crate) volumes: Vec<String>,
     pub(crate) tcp_ports: Vec<String>,
     pub(crate) udp_ports: Vec<String>,
     pub(crate) policy: FailoverPolicy,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) arguments: HostArguments,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

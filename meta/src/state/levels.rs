@@ -32,7 +32,15 @@ impl Command {
         };
         match self {
             Self::ChangeSet(ChangeSet { change: SetChange::Return { .. }, .. })
+            | Self::Settings(_)
+            | Self::Webhooks(_)
+            | Self::Inventory(_)
             | Self::Clients(_) => RELEASE_0_5,
+            Self::Failover(failover::Op::Define { definition, .. })
+                if !is_default(&definition.arguments) =>
+            {
+                RELEASE_0_5
+            }
             Self::ReportLogs { reports, .. } if reports.iter().any(|one| one.is_damaged) => {
                 RELEASE_0_5
             }
@@ -105,6 +113,7 @@ impl Command {
             Self::Backup(op) => {
                 use backup::Op;
                 match op {
+                    Op::ReportCheck(_) => RELEASE_0_5,
                     Op::RecordIn { .. } | Op::Report(_) | Op::Forget { .. } => RELEASE_0_3,
                     Op::Record { .. } | Op::Expect { .. } => SEGMENT_PLANNING,
                 }
@@ -124,6 +133,7 @@ impl Command {
             Self::Job(op) => {
                 use job::Op;
                 match op {
+                    Op::Live(_) => RELEASE_0_5,
                     Op::BeginImport { volume, .. } => of_volume(volume).max(SEGMENT_PLANNING),
                     Op::BeginRollback { .. }
                     | Op::LockRollback { .. }
@@ -202,6 +212,9 @@ impl Command {
                     Op::Begin(args) if args.temporary || !args.owner.is_empty() => SEGMENT_PLANNING,
                     Op::Attach { attach, .. } => of_attach(attach).max(DATA_SERVICES),
                     Op::SizedClone { .. } => RELEASE_0_2,
+                    Op::CloneGroup(_) | Op::LockGroupRollback(_) | Op::FinishGroupRollback(_) => {
+                        RELEASE_0_5
+                    }
                     Op::Prepare(_)
                     | Op::Hold { .. }
                     | Op::Restart { .. }

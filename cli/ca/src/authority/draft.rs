@@ -48,7 +48,7 @@ impl Draft {
         check_replaceable(out, &self.identity)?;
         if let Ok(chain) = read_certificates(&out.join(key_pair_files(self.identity.role)[0])) {
             let earlier = chain[0].terms();
-            self.terms.host = earlier.host;
+            self.terms.host = self.terms.host.or(earlier.host);
             // The cluster may never have seen the earlier certificate, nor the lines that it replaced.
             self.terms.replaces = [vec![chain[0].line()], earlier.replaces].concat();
         }

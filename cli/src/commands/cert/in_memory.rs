@@ -5,10 +5,10 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use anyhow::Context as _;
 use tidewater_ca::Draft;
 use tidewater_client::Cluster;
-use tidewater_join::{Files, Invite};
+use tidewater_join::{Files, Invite, issue_into};
 use tidewater_proto::tls::{Credentials, Identity, Mode};
 
-use super::{Authority, CaArg, RoleName, identity, online};
+use super::{Authority, CaArg, RoleName, identity};
 use crate::{
     failure::{Code, Failure},
     units::Span,
@@ -93,7 +93,7 @@ impl Subject {
                 authority.lifetime(lifetime)?;
                 authority.issue_draft(draft, out.path())?
             }
-            None => online::issue_into(cluster, draft, out.path()).await?,
+            None => issue_into(cluster, draft, out.path()).await?,
         };
         let read = || -> std::io::Result<Files> {
             let mut files = Files::new();

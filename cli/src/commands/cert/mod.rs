@@ -62,6 +62,9 @@ pub(crate) enum Verb {
         /// Other program for which a program may act, as a Kubernetes node does; a trailing * matches any suffix (repeatable)
         #[arg(long = "program", value_name = "PROGRAM")]
         programs: Vec<String>,
+        /// Let a program read the cluster's settings, which a backup service stores in its repository
+        #[arg(long)]
+        read_settings: bool,
         /// Host name or IP address that NBD clients or browsers connect to (repeatable)
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
@@ -148,12 +151,18 @@ pub(crate) fn run(
             volumes,
             read_only_volumes,
             programs,
+            read_settings,
             hosts,
             valid_for,
             no_renew,
             out,
         } => {
             let identity = identity(name, role, volumes, read_only_volumes, programs)?;
+            if read_settings && identity.role != Role::Program {
+                let message = "--read-settings applies only to --role program";
+                return Err(Failure::new(Code::Usage, message));
+            }
+            let identity = identity.with_settings(read_settings);
             let lifetime = valid_for.map(|span| span.0);
             let mut draft = Draft::new(identity, &hosts, lifetime)?;
             draft.terms.is_final = no_renew;

@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use tidewater_base::process::runtime;
 use tidewater_ca::{Authority, Certificate, Delegation, Draft, Selection, read_lists};
-use tidewater_client::{Cluster, MetaCode, MetaError};
+use tidewater_client::Cluster;
+use tidewater_join::{issue_into, refusal};
 use tidewater_proto::{
     meta_client::MetaClient,
     rpc,
     tls::{
-        self, CA_FILE, Credentials, Identity, Mode, Role, Subscriber, pki,
+        self, CA_FILE, Credentials, Mode, Subscriber,
         renewal::{CertificateFile, Occasion, RenewalError},
     },
 };
@@ -35,15 +35,6 @@ pub(crate) struct DelegateArgs {
     /// Send the issuer in this file, which --out has written
     #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "valid_for", "out"])]
     from: Option<PathBuf>,
-}
-
-/// The cluster's refusals say what to do, so the general hint would mislead.
-pub(crate) fn refusal(error: MetaError) -> Failure {
-    if error.code == MetaCode::Conflict {
-        Failure::new(Code::Conflict, error.message)
-    } else {
-        error.into()
-    }
 }
 
 fn own_credentials() -> Result<Credentials, Failure> {
@@ -91,25 +82,6 @@ pub(super) fn delegate(
         tidewater_join::install_issuer(&cluster, &delegation).await?;
         Ok(delegation.describe())
     })
-}
-
-/// Has the cluster sign `draft`, and writes a TLS directory.
-pub(super) async fn issue_into(
-    cluster: &Cluster,
-    mut draft: Draft,
-    out: &Path,
-) -> Result<Certificate, Failure> {
-    draft.succeed(out)?;
-    let rpc::CertificateChain { pem, mut trusted } =
-        cluster.issue_certificate(draft.request()).await.map_err(refusal)?;
-    let chain = pki::Certificate::parse_chain(pem.as_bytes())
-        .context("the new certificate is malformed")?;
-    if Identity::of_certificate(&chain[0].der).is_ok_and(|holder| holder.role != Role::Server) {
-        // QEMU looks for the issuer of its own certificate only in `ca-cert.pem`.
-        trusted.extend(chain.get(1).map(pki::Certificate::pem));
-    }
-    draft.write(out, &trusted, &pem)?;
-    Ok(Certificate::from(&chain[0]))
 }
 
 pub(super) fn issue(

@@ -137,7 +137,7 @@ impl Publisher<'_> {
         });
         runtime()?.block_on(sent).map_err(|error| {
             let reason = error.reason;
-            Unpublished { failure: super::online::refusal(error), reason }
+            Unpublished { failure: tidewater_join::refusal(error), reason }
         })
     }
 }

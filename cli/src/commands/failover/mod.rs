@@ -1,6 +1,7 @@
 //! Commands for controlling supervised programs and redirecting their traffic.
 
 pub(crate) mod agent;
+mod install;
 pub(crate) mod program;
 mod values;
 

@@ -10,6 +10,7 @@ use tidewater_client::MetaCode;
 use tidewater_mount::lease_volume;
 use tidewater_proto::rpc::{self, ProgramAction, ProgramPhase};
 
+use super::install::{self, Part};
 use crate::{
     commands::{Context, node::TopologyView},
     failure::{Code, Failure},
@@ -25,6 +26,14 @@ pub(crate) enum Verb {
     Apply {
         /// The program's definition
         file: PathBuf,
+    },
+    /// Run a program's agent and redirector on this host, with their certificate, settings and units
+    Install {
+        /// Program name
+        name: String,
+        /// Install only this process [default: all that the definition describes]
+        #[arg(long, value_enum, value_name = "PROCESS")]
+        only: Option<Part>,
     },
     /// Let a stopped or failed program run again
     Start {
@@ -81,6 +90,8 @@ struct ProgramFile {
     stop_timeout: Option<Span>,
     max_failovers: Option<u32>,
     stable_after: Option<Span>,
+    agent: Option<String>,
+    redirector: Option<String>,
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
@@ -94,6 +105,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     };
     let program = match verb {
         Verb::Apply { file } => apply(context, &file).await?,
+        Verb::Install { name, only } => {
+            let spec = get(context, &name).await?.spec.unwrap_or_default();
+            return Box::pin(install::run(context, &spec, only)).await;
+        }
         Verb::Start { name } => control(&name, ProgramAction::Start).await?,
         Verb::Pause { name } => control(&name, ProgramAction::Pause).await?,
         Verb::Resume { name } => control(&name, ProgramAction::Resume).await?,
@@ -115,6 +130,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 
 async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram, Failure> {
     let mut file: ProgramFile = tidewater_base::config::read(path)?;
+    let agent_arguments = Part::Agent.parse(&file.name, file.agent.as_deref())?;
+    let redirector_arguments = Part::Redirector.parse(&file.name, file.redirector.as_deref())?;
     if file.volumes.is_empty() {
         let name = lease_volume(&file.name);
         let servers = context.cluster.list_servers(rpc::Empty {}).await?.servers.len();
@@ -143,8 +160,21 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
         stop_timeout_ms: ms(file.stop_timeout),
         max_failovers: file.max_failovers,
         stable_after_ms: ms(file.stable_after),
+        agent_arguments,
+        redirector_arguments,
     };
-    Ok(context.cluster.apply_program(spec).await?)
+    let applied = context.cluster.apply_program(spec.clone()).await?;
+    // A leader of release 0.4.0 ignores the arguments.
+    let stored = applied.spec.clone().unwrap_or_default();
+    if (stored.agent_arguments, stored.redirector_arguments)
+        != (spec.agent_arguments, spec.redirector_arguments)
+    {
+        let message =
+            "the program is defined, but the meta leader cannot store `agent` and `redirector`";
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("finish the upgrade, then run this command again"));
+    }
+    Ok(applied)
 }
 
 async fn get(context: &Context, name: &str) -> Result<rpc::SupervisedProgram, Failure> {
@@ -232,6 +262,10 @@ pub(crate) struct SupervisedView {
     volumes: Vec<String>,
     tcp_ports: Vec<String>,
     udp_ports: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    agent_arguments: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    redirector_arguments: Vec<String>,
     agents: Vec<AgentView>,
 }
 
@@ -272,6 +306,8 @@ impl From<&rpc::SupervisedProgram> for SupervisedView {
             volumes: spec.volumes,
             tcp_ports: spec.tcp_ports,
             udp_ports: spec.udp_ports,
+            agent_arguments: spec.agent_arguments,
+            redirector_arguments: spec.redirector_arguments,
             agents: agents.collect(),
         }
     }

@@ -18,6 +18,7 @@ use serde::Serialize;
 use tempfile::{TempDir, tempfile};
 use tidewater_base::process::PARENT_VARIABLE;
 use tidewater_client::Cluster;
+use tidewater_join::refusal;
 use tidewater_proto::{
     rpc,
     tls::{Credentials, DIR_VARIABLE, Mode},
@@ -31,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::CommandLine;
 use crate::{
-    commands::{cert::online::refusal, form},
+    commands::form,
     console::{api::Api, logins::Login, repositories},
     failure::{Code, Failure},
 };

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::{feature_level::RELEASE_0_5, ids::VolumeId};
 
-use super::{Step, attachments, events::Note, old_logs, programs, standby::guards, volumes};
+use super::{
+    Step, attachments, events::Note, old_logs, programs, standby::guards, volumes, webhooks,
+};
 use crate::state::{
     ClusterState,
     command::Attach,
@@ -17,6 +19,7 @@ use crate::state::{
 const SUPERVISED_MAX: usize = 1_000;
 const VOLUMES_MAX: usize = 16;
 const PORTS_MAX: usize = 16;
+const ARGUMENT_BYTES_MAX: usize = 8 << 10;
 const DAY_MS: u64 = 86_400_000;
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
@@ -60,7 +63,7 @@ fn record(step: &mut Step<'_>, name: &str, reason: &str, row: &Supervised) {
 }
 
 fn validate(definition: &Definition) -> Result<(), Rejected> {
-    let Definition { volumes, tcp_ports, udp_ports, policy } = definition;
+    let Definition { volumes, tcp_ports, udp_ports, policy, arguments } = definition;
     let lists = [
         ("volumes", volumes, 1, VOLUMES_MAX),
         ("TCP ports", tcp_ports, 0, PORTS_MAX),
@@ -80,6 +83,14 @@ fn validate(definition: &Definition) -> Result<(), Rejected> {
     let spans = [policy.dead_after_ms, policy.stop_timeout_ms, policy.stable_after_ms];
     if !spans.iter().all(|ms| (1_000..=DAY_MS).contains(ms)) {
         return Err(Rejected::invalid("a program's timeouts must be between 1 s and 24 h"));
+    }
+    let words = || arguments.agent.iter().chain(&arguments.redirector);
+    if words().map(|word| word.len() + 1).sum::<usize>() > ARGUMENT_BYTES_MAX
+        || words().any(|word| word.contains(char::is_control))
+    {
+        return Err(Rejected::invalid(
+            "a program's arguments have at most 8 KiB in total, and no control characters",
+        ));
     }
     Ok(())
 }
@@ -113,8 +124,8 @@ fn define(step: &mut Step<'_>, name: &str, new: &Definition) -> Result<Supervise
     if old.volumes.first() != ids.first() {
         end_probes(step, &old);
     }
-    let Definition { tcp_ports, udp_ports, policy, .. } = new.clone();
-    let row = Supervised { volumes: ids, tcp_ports, udp_ports, policy, ..old };
+    let Definition { tcp_ports, udp_ports, policy, arguments, .. } = new.clone();
+    let row = Supervised { volumes: ids, tcp_ports, udp_ports, policy, arguments, ..old };
     record(step, name, "applied", &row);
     Ok(row)
 }
@@ -195,6 +206,12 @@ fn advance(
         (Transition::Promote { agent, automatic, reason }, _) if row.enabled => {
             promote(step, name, &mut row, agent)?;
             row.failovers += u32::from(*automatic);
+            if *automatic && step.state.feature_level() >= RELEASE_0_5 {
+                let totals = &mut step.state.failover.totals;
+                let key = name.to_owned();
+                totals.insert(key.clone(), totals.get(&key).map_or(1, |total| total + 1));
+                webhooks::failed_over(step, name, agent, reason);
+            }
             row.reason.clone_from(reason);
             reason
         }
@@ -345,6 +362,7 @@ pub(super) fn remove(step: &mut Step<'_>, name: &str) -> Result<(), Rejected> {
     check_stopped(step.state, name, &row, "removing it")?;
     end_probes(step, &row);
     step.state.failover.programs.remove(&name.to_owned());
+    step.state.failover.totals.remove(&name.to_owned());
     Ok(())
 }
 
