@@ -1,6 +1,6 @@
 //! The crate's error type.
 
-use tidewater_client::BlockError;
+use tidewater_client::{BlockError, MetaError, SnapshotError};
 
 /// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,10 @@ pub enum ErrorKind {
     Storage,
     /// The volume could not be read or written.
     Device,
+    /// The cluster refused a request, or did not answer.
+    Cluster,
+    /// A task of the backup service made no progress, and was abandoned.
+    Stalled,
     /// The watcher stopped the operation.
     Interrupted,
 }
@@ -39,12 +43,14 @@ pub struct Error {
     pub hint: Option<String>,
     /// The cause of an [`ErrorKind::Device`].
     pub device: Option<Box<BlockError>>,
+    /// The cause of an [`ErrorKind::Cluster`].
+    pub cluster: Option<Box<SnapshotError>>,
 }
 
 impl Error {
     /// Creates an error without a hint.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), hint: None, device: None }
+        Self { kind, message: message.into(), hint: None, device: None, cluster: None }
     }
 
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -54,6 +60,19 @@ impl Error {
 
     pub(crate) fn storage(cause: impl std::fmt::Display) -> Self {
         Self::new(ErrorKind::Storage, cause.to_string())
+    }
+}
+
+impl From<SnapshotError> for Error {
+    fn from(error: SnapshotError) -> Self {
+        let described = Self::new(ErrorKind::Cluster, error.to_string());
+        Self { cluster: Some(Box::new(error)), ..described }
+    }
+}
+
+impl From<MetaError> for Error {
+    fn from(error: MetaError) -> Self {
+        SnapshotError::Meta(error).into()
     }
 }
 

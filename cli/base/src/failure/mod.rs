@@ -171,6 +171,9 @@ impl From<tidewater_backup::Error> for Failure {
         if let Some(cause) = error.device {
             return (*cause).into();
         }
+        if let Some(cause) = error.cluster {
+            return Self { message: error.message, ..(*cause).into() };
+        }
         let code = match error.kind {
             ErrorKind::Invalid => Code::Usage,
             ErrorKind::NotFound => Code::NotFound,

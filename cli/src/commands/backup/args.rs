@@ -10,13 +10,16 @@ use std::{
     time::Duration,
 };
 
+use futures::future::LocalBoxFuture;
 use tidewater_backup::{Error, ErrorKind, Repository, Retention, Secret, SecretKind};
 
 use crate::{output::escaped, units::Span};
 
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
-const KEY_FILE: &str = "TIDEWATER_BACKUP_KEY_FILE";
-const PASSPHRASE_FILE: &str = "TIDEWATER_BACKUP_PASSPHRASE_FILE";
+/// Limits the wait for an S3 server that this host may be unable to reach.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const KEY_FILE: &str = "TIDEWATER_BACKUP_KEY_FILE";
+pub(crate) const PASSPHRASE_FILE: &str = "TIDEWATER_BACKUP_PASSPHRASE_FILE";
 /// Has no flag, because other users can read a process's arguments.
 const PASSPHRASE: &str = "TIDEWATER_BACKUP_PASSPHRASE";
 
@@ -29,7 +32,7 @@ pub(crate) struct Location {
     pub(crate) repo: String,
     /// URL of an S3-compatible server [default: `AWS_ENDPOINT_URL`, or else Amazon S3 in `AWS_REGION`]
     #[arg(long, env = "AWS_ENDPOINT_URL_S3", value_name = "URL")]
-    s3_endpoint: Option<String>,
+    pub(crate) s3_endpoint: Option<String>,
     /// Key of an encrypted repository: a file of at least 32 random bytes. A new repository is encrypted with it
     #[arg(long, env = KEY_FILE, hide_env_values = true, value_name = "FILE")]
     key_file: Option<OsString>,
@@ -50,7 +53,7 @@ fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Er
 
 impl Location {
     /// The inverse of [`Self::address`], with the key that the environment names.
-    pub(super) fn at(address: &str) -> Self {
+    pub(crate) fn at(address: &str) -> Self {
         let on_server = address.rsplit_once(" at ").filter(|_| address.starts_with("s3://"));
         Self {
             repo: on_server.map_or(address, |(repo, _)| repo).to_owned(),
@@ -61,6 +64,26 @@ impl Location {
         }
     }
 
+    /// Takes the key from the flags of another command, if they are given.
+    pub(crate) fn with_key_files(
+        self,
+        key_file: Option<OsString>,
+        passphrase_file: Option<OsString>,
+    ) -> Self {
+        Self {
+            key_file: key_file.or(self.key_file),
+            passphrase_file: passphrase_file.or(self.passphrase_file),
+            ..self
+        }
+    }
+
+    /// Opens an existing repository for a command whose main work is elsewhere.
+    pub(crate) async fn open_promptly(&self) -> Result<Repository, Error> {
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, Box::pin(self.open(false))).await;
+        opened
+            .map_err(|_| Error::new(ErrorKind::Storage, format!("{} does not answer", self.repo)))?
+    }
+
     pub(super) fn resolve(&self) -> tidewater_backup::Location {
         tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref())
     }
@@ -68,6 +91,17 @@ impl Location {
     /// The name under which the cluster records the repository.
     pub(crate) fn address(&self) -> Result<String, Error> {
         self.resolve().address()
+    }
+
+    /// Calls [`Self::open`] on behalf of the library.
+    pub(crate) fn opener(
+        &self,
+    ) -> impl Fn(bool) -> LocalBoxFuture<'static, Result<Repository, Error>> + use<> {
+        let location = self.clone();
+        move |create| {
+            let location = location.clone();
+            Box::pin(async move { location.open(create).await })
+        }
     }
 
     pub(crate) async fn open(&self, create: bool) -> Result<Repository, Error> {
@@ -99,7 +133,7 @@ impl Location {
     }
 
     /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error.
-    fn secret(&self) -> Result<Option<Secret>, Error> {
+    pub(crate) fn secret(&self) -> Result<Option<Secret>, Error> {
         if let Some(secret) = self.piped.get() {
             return Ok(Some(secret.clone()));
         }
@@ -151,7 +185,7 @@ pub(super) struct RetentionArgs {
     /// Apply --keep-last and --keep-within only to this volume
     #[arg(long, requires = "rule")]
     volume: Option<String>,
-    /// Remove this backup, even if a schedule or a policy keeps it; may be repeated
+    /// Remove this backup, even if a schedule or a policy keeps it or no other is intact; may be repeated
     #[arg(long = "backup", value_name = "ID")]
     backups: Vec<String>,
 }

@@ -3,8 +3,7 @@
 use std::{fmt, time::Duration};
 
 use serde::Serialize;
-use tidewater_backup::Backup;
-use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
+use tidewater_client::{MetaCode, rpc};
 
 use super::Location;
 use crate::{commands::Context, failure::Failure, output::time, units::Span};
@@ -41,45 +40,6 @@ pub(super) async fn forget(context: &Context, location: &Location) -> Result<(),
         _ => error.into(),
     })?;
     context.output.done()
-}
-
-/// The volumes under `prefix` that the caller may use, and the time by the leader's clock.
-pub(in crate::commands) async fn protection(
-    cluster: &Cluster,
-    prefix: &str,
-) -> Result<(Vec<rpc::VolumeProtection>, u64), MetaError> {
-    let mut volumes = Vec::new();
-    let mut after = String::new();
-    loop {
-        let request = rpc::ListProtectionRequest { prefix: prefix.to_owned(), after };
-        let page = cluster.list_protection(request).await?;
-        volumes.extend(page.volumes);
-        if page.next.is_empty() {
-            return Ok((volumes, page.now_ms));
-        }
-        after = page.next;
-    }
-}
-
-/// Reports a complete backup to the cluster. The backup is usable regardless, so a failure is only a warning.
-pub(in crate::commands) async fn record(
-    cluster: &Cluster,
-    backup: &Backup,
-    location: &str,
-    repository: &str,
-) {
-    let source = &backup.manifest.source;
-    let request = rpc::RecordBackupRequest {
-        volume: source.volume_id,
-        backup: backup.id.clone(),
-        snapshot_id: source.snapshot_id,
-        snapshot_ms: source.snapshot_ms,
-        location: location.to_owned(),
-        repository: repository.to_owned(),
-    };
-    if let Err(error) = cluster.record_backup(request).await {
-        eprintln!("warning: the backup is complete, but the cluster has not recorded it: {error}");
-    }
 }
 
 /// A volume's backups, for `volume show` and `volume list`.

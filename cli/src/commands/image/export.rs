@@ -7,6 +7,7 @@ use std::{
 
 use futures::{TryStreamExt as _, future};
 use serde::Serialize;
+use tidewater_backup::{Opened, VolumeSet};
 use tidewater_client::{BlockDevice as _, Open, Volume};
 
 use super::{
@@ -16,11 +17,7 @@ use super::{
     qemu, raw, unsuitable,
 };
 use crate::{
-    commands::{
-        Context,
-        keys::KeyArgs,
-        sources::{Opened, Sources},
-    },
+    commands::{Context, keys::KeyArgs},
     failure::Failure,
     interrupt,
     output::item,
@@ -63,7 +60,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         .unwrap_or(Format::Raw);
     let secret = args.key.secret()?;
     let reader = secret.into_iter().fold(Open::read_only(), Open::secret);
-    let sources = Sources::resolve(&context.cluster, std::slice::from_ref(&args.source)).await?;
+    let sources = VolumeSet::resolve(&context.cluster, std::slice::from_ref(&args.source)).await?;
     let destination = Destination::open(path, args.overwrite).map_err(unwritable)?;
     if destination.file.is_terminal() {
         return Err(unsuitable(path, "is a terminal").hint("redirect the output, or name a file"));

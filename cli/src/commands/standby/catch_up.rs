@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidewater_backup::standby::{Scope, UpdatePlan, apply, plan, problem};
 use tidewater_backup::{Catalog, Repository};
 use tidewater_client::{
     Cluster,
@@ -15,11 +16,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    apply::apply,
-    plan::{Scope, UpdatePlan, plan, problem},
-    readiness,
-};
+use super::readiness;
 use crate::{
     commands::{
         Context,
@@ -149,6 +146,7 @@ impl Comparison {
                 let applied = interrupt::or_interrupted(async { Ok(applied.await) }).await?;
                 drop(watch);
                 let Err(cause) = applied else { continue };
+                let cause = Failure::from(cause);
                 is_busy |= cause.code == Code::Conflict;
                 problems.extend(names.iter().map(|name| {
                     let message =

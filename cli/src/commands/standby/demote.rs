@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use tidewater_backup::{
     Backup, Repository, Watcher,
-    standby::{Contents, Known, Position, SourceKey, Sources},
+    records::cluster_id,
+    standby::{
+        Contents, Known, Position, Scope, SourceKey, Sources, close, plan, source_key, source_of,
+    },
 };
 use tidewater_client::{
     Cluster, StandbyWriter,
@@ -15,11 +18,7 @@ use tidewater_client::{
 };
 use tidewater_proto::{ids::VolumeId, template::former_name};
 
-use super::{
-    apply::{close, source_key, source_of},
-    plan::{self, Scope},
-    update,
-};
+use super::update;
 use crate::{
     commands::{
         Context, attach,
@@ -73,12 +72,12 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for name in &args.volume {
         cluster.get_volume(rpc::GetVolumeRequest { name: name.clone() }).await?;
     }
-    let mut volumes = plan::volumes(cluster).await?;
+    let mut volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
     // A promotion during an update leaves a retired template under the same prefix.
     volumes.retain(|v| {
         former_name(&v.name, VolumeId(v.id)).is_none() || args.volume.contains(&v.name)
     });
-    let local = plan::cluster_id(cluster).await?;
+    let local = cluster_id(cluster).await?;
     let standbys = cluster.list_standbys("").await?;
     let repository = &args.location.open(false).await?;
     let mut catalog = repository.catalog().await?;
@@ -127,7 +126,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
     drop(watch);
     scope.volumes.extend(demoted.keys().cloned());
-    let mut plan = plan::plan(cluster, repository, &mut catalog, &scope).await?;
+    let mut plan = plan(cluster, repository, &mut catalog, &scope).await?;
     for member in plan.updates.iter_mut().flat_map(|update| &mut update.members) {
         member.contents = demoted.remove(&member.name);
     }

@@ -1,9 +1,7 @@
 //! `tidewater standby`.
 
-mod apply;
 mod catch_up;
 mod demote;
-mod plan;
 mod promote;
 mod readiness;
 mod update;
@@ -12,11 +10,6 @@ mod view;
 use tidewater_client::rpc::StandbyState;
 
 use self::view::StandbyView;
-pub(crate) use self::{
-    apply::{Update, apply},
-    plan::{Scope, UpdatePlan, plan, problem},
-    update::report,
-};
 use crate::{commands::Context, failure::Failure};
 
 #[derive(Debug, clap::Subcommand)]

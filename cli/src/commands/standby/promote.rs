@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
+use tidewater_backup::standby::{Scope, UpdatePlan, problem, source_key};
 use tidewater_client::{
     Cluster,
     rpc::{self, StandbyProblemKind as Kind, StandbyState},
@@ -10,9 +11,7 @@ use tidewater_client::{
 use tidewater_proto::units::counted;
 
 use super::{
-    apply::source_key,
     catch_up::Comparison,
-    plan::{Scope, UpdatePlan, problem},
     readiness::{self, Group},
     update::conclude,
     view::{Prospect, StandbyView},

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidewater_backup::standby::source_key;
 use tidewater_client::rpc::{self, StandbyProblemKind as Kind, StandbyState};
 
-use super::{apply::source_key, view::is_only_demoted};
+use super::view::is_only_demoted;
 
 /// Standbys that are promoted together.
 pub(super) struct Group<'a> {

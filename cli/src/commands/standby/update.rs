@@ -3,20 +3,17 @@
 use std::cell::{Cell, RefCell};
 
 use futures::{StreamExt as _, stream};
-use tidewater_backup::{Catalog, Repository};
-use tidewater_client::{
-    Cluster,
-    rpc::{self, StandbyProblemKind as Kind, StandbyState},
+use tidewater_backup::{
+    Catalog, Repository,
+    standby::{PLACEHOLDER, Scope, Update, UpdatePlan, apply, plan, problem, report},
 };
+use tidewater_client::rpc::{self, StandbyProblemKind as Kind, StandbyState};
 
-use super::{
-    apply::{Update, apply},
-    plan::{PLACEHOLDER, Scope, UpdatePlan, plan, problem},
-};
 use crate::{
     commands::{
         Context,
         backup::{Location, watcher},
+        new_volume,
     },
     failure::{Code, Failure},
     interrupt,
@@ -91,6 +88,11 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
     let mut catalog = Catalog::default();
     let mut failures = Vec::new();
     let plan = plan(&context.cluster, &repository, &mut catalog, scope).await?;
+    if !scope.create.is_empty() {
+        for name in plan.updates.iter().flat_map(Update::new_names) {
+            new_volume::check_free(&context.cluster, name).await?;
+        }
+    }
     for prefix in &scope.prefixes {
         if !catalog.backups.iter().any(|backup| backup.manifest.source.volume.starts_with(prefix))
             && context.cluster.list_standbys(prefix).await?.is_empty()
@@ -118,26 +120,9 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
         let location = location.address()?;
         let prefix = prefix.clone();
         let single = rpc::ScheduleReport { location, prefix, ..rpc::ScheduleReport::default() };
-        failures.extend(report(&context.cluster, single, &problems).await.err());
+        failures.extend(report(&context.cluster, single, &problems).await.err().map(Failure::from));
     }
     execute(context, &repository, plan, failures).await
-}
-
-/// Records the problems under the report's prefix, for `health` and `standby promote`.
-pub(crate) async fn report(
-    cluster: &Cluster,
-    report: rpc::ScheduleReport,
-    problems: &[rpc::StandbyProblem],
-) -> Result<(), Failure> {
-    /// As many as the cluster records.
-    const PROBLEMS_MAX: usize = 2_048;
-    let mut problems = problems.to_vec();
-    problems
-        .retain(|problem| problem.volume.is_empty() || problem.volume.starts_with(&report.prefix));
-    problems.sort_by_key(|problem| problem.kind() != Kind::Superseded);
-    problems.truncate(PROBLEMS_MAX);
-    cluster.report_schedule(rpc::ScheduleReport { follows: true, problems, ..report }).await?;
-    Ok(())
 }
 
 /// Prints all but the first failure, which becomes the command's error.
@@ -162,7 +147,7 @@ pub(super) async fn execute(
     let refused = RefCell::new(Vec::new());
     let run = async |mut update: Update| {
         let uncreated = update.create_standbys(&context.cluster).await;
-        refused.borrow_mut().extend(uncreated.into_iter().map(|(_, failure)| failure));
+        refused.borrow_mut().extend(uncreated.into_iter().map(|(_, error)| Failure::from(error)));
         let names = update.names().join(", ");
         let own_done = Cell::new(0.0);
         let watch = |done: f64| {
@@ -172,7 +157,7 @@ pub(super) async fn execute(
         let result = Box::pin(apply(&context.cluster, repository, update, &watch)).await;
         result.map_err(|cause| Failure {
             message: format!("cannot update {names}: {cause}"),
-            ..cause
+            ..cause.into()
         })
     };
     let results =

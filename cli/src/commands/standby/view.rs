@@ -1,6 +1,7 @@
 //! The output of the standby commands.
 
 use serde::Serialize;
+use tidewater_backup::standby::Updated;
 use tidewater_client::rpc::{self, StandbyState};
 
 use crate::output::{item, or_dash, time};
@@ -63,17 +64,6 @@ item! {
     "TAKEN" => or_dash(self.snapshot_time.as_ref()),
     "LAG" => or_dash(self.lag_ms.map(|ms| format!("{}s", ms / 1000))),
     "GROUP" => or_dash(self.group),
-}
-
-/// A standby that has received a backup.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Updated {
-    pub(crate) volume: String,
-    pub(crate) backup: String,
-    pub(super) snapshot_time: String,
-    /// The uncompressed size of the downloaded chunks.
-    pub(crate) fetched_bytes: u64,
 }
 
 item! {

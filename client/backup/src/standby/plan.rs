@@ -2,36 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_backup::{
-    Backup, Catalog, Repository,
-    standby::{Position, SourceKey, Sources},
-};
 use tidewater_client::{
     Cluster,
     rpc::{self, StandbyProblemKind as Kind, StandbyState},
 };
 
-use super::apply::{Member, Update, source_key};
-use crate::{
-    commands::{backup::tracking, new_volume},
-    failure::{Code, Failure},
-};
+use super::{Member, Position, SourceKey, Sources, Update, source_key};
+use crate::{Backup, Catalog, Error, ErrorKind, Repository, records};
 
-pub(super) const PLACEHOLDER: &str = "{}";
+/// Stands for the original name in the pattern of a standby's name.
+pub const PLACEHOLDER: &str = "{}";
 
 /// The standbys to update. The other standbys of their groups are always included.
 #[derive(Debug, Default)]
-pub(crate) struct Scope {
+pub struct Scope {
     /// Existing standbys, by name.
-    pub(crate) volumes: BTreeSet<String>,
+    pub volumes: BTreeSet<String>,
     /// Standbys whose names start with one of these. Other clusters' volumes with such names get a standby.
-    pub(crate) prefixes: Vec<String>,
+    pub prefixes: Vec<String>,
     /// Names or backup ids of further volumes that get a standby, each with a pattern for the standby's name.
-    pub(crate) create: Vec<(String, String)>,
+    pub create: Vec<(String, String)>,
     /// Overrides the source's replication factor in new standbys.
-    pub(crate) replicas: Option<u32>,
+    pub replicas: Option<u32>,
     /// Lets standbys leave behind the members of their group that have no newer backup.
-    pub(crate) ungroup: bool,
+    pub ungroup: bool,
 }
 
 impl Scope {
@@ -44,18 +38,38 @@ impl Scope {
     }
 }
 
+/// The result of [`plan`].
 #[derive(Debug, Default)]
-pub(crate) struct UpdatePlan {
-    pub(crate) updates: Vec<Update>,
+pub struct UpdatePlan {
+    /// The standbys and groups that have a newer backup.
+    pub updates: Vec<Update>,
     /// Why volumes in the scope will not reach their newest backup.
-    pub(crate) problems: Vec<rpc::StandbyProblem>,
+    pub problems: Vec<rpc::StandbyProblem>,
     /// The standbys that may be outdated although no update is planned: their group keeps them from a newer backup, or
     /// the repository has no backup of their source, and so may be the wrong one.
-    pub(crate) doubtful: BTreeSet<String>,
+    pub doubtful: BTreeSet<String>,
 }
 
-pub(crate) fn problem(volume: &str, kind: Kind, message: String) -> rpc::StandbyProblem {
+/// Describes a problem of `volume`, or of the repository if the name is empty.
+pub fn problem(volume: &str, kind: Kind, message: String) -> rpc::StandbyProblem {
     rpc::StandbyProblem { volume: volume.to_owned(), kind: kind.into(), message }
+}
+
+/// Records the problems under the report's prefix, for `health` and `standby promote`.
+pub async fn report(
+    cluster: &Cluster,
+    report: rpc::ScheduleReport,
+    problems: &[rpc::StandbyProblem],
+) -> Result<(), Error> {
+    /// As many as the cluster records.
+    const PROBLEMS_MAX: usize = 2_048;
+    let mut problems = problems.to_vec();
+    problems
+        .retain(|problem| problem.volume.is_empty() || problem.volume.starts_with(&report.prefix));
+    problems.sort_by_key(|problem| problem.kind() != Kind::Superseded);
+    problems.truncate(PROBLEMS_MAX);
+    cluster.report_schedule(rpc::ScheduleReport { follows: true, problems, ..report }).await?;
+    Ok(())
 }
 
 /// An existing or a future standby.
@@ -76,22 +90,14 @@ struct Planner<'a> {
     problems: Vec<rpc::StandbyProblem>,
 }
 
-pub(super) async fn cluster_id(cluster: &Cluster) -> Result<String, Failure> {
-    Ok(cluster.status(rpc::StatusRequest::default()).await?.cluster)
-}
-
-pub(super) async fn volumes(cluster: &Cluster) -> Result<Vec<rpc::Volume>, Failure> {
-    Ok(cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes)
-}
-
 /// Finds the standbys that have a newer backup. A caller that keeps `catalog` reads each manifest only once.
-pub(crate) async fn plan(
+pub async fn plan(
     cluster: &Cluster,
     repository: &Repository,
     catalog: &mut Catalog,
     scope: &Scope,
-) -> Result<UpdatePlan, Failure> {
-    let local = cluster_id(cluster).await?;
+) -> Result<UpdatePlan, Error> {
+    let local = records::cluster_id(cluster).await?;
     let standbys = cluster.list_standbys("").await?;
     repository.refresh(catalog).await?;
     let mut planner = Planner {
@@ -110,13 +116,11 @@ pub(crate) async fn plan(
         planner.add_existing(standby);
     }
     for (wanted, pattern) in &scope.create {
-        for name in planner.add_requested(wanted, pattern)? {
-            new_volume::check_free(cluster, &name).await?;
-        }
+        planner.add_requested(wanted, pattern)?;
     }
     let discovered = planner.discover();
     if !discovered.is_empty() {
-        planner.add_discovered(&discovered, &tracking::protection(cluster, "").await?.0);
+        planner.add_discovered(&discovered, &records::protection(cluster, "").await?.0);
     }
     Ok(planner.finish())
 }
@@ -233,33 +237,31 @@ impl<'a> Planner<'a> {
         Some((kind, format!("ignores backup {id}, which {reason}; {remedy}")))
     }
 
-    /// Adds a volume and the rest of its group, and returns the names of the standbys that do not exist yet.
-    fn add_requested(&mut self, wanted: &str, pattern: &str) -> Result<Vec<String>, Failure> {
+    /// Adds a volume and the rest of its group.
+    fn add_requested(&mut self, wanted: &str, pattern: &str) -> Result<(), Error> {
         let source = &self.sources.find(wanted)?.manifest.source;
         let mut group = source.group.clone();
         group.insert(source.volume_id, source.volume.clone());
         if (group.len() > 1 || self.scope.create.len() > 1) && !pattern.contains(PLACEHOLDER) {
-            return Err(Failure::new(
-                Code::Usage,
+            return Err(Error::new(
+                ErrorKind::Invalid,
                 "for several volumes or a group, --name must contain {}",
             )
             .hint("'{}' keeps the original names, and '{}-standby' adds a suffix"));
         }
-        let mut added = Vec::new();
         for (id, original) in group {
             let name = pattern.replace(PLACEHOLDER, &original);
             let follower = self.followers.entry((&source.cluster, id)).or_insert_with(|| {
-                added.push(name.clone());
                 Follower { name: name.clone(), standby: None, is_in_scope: true }
             });
             if id == source.volume_id && follower.name != name {
                 let message = format!("{original:?} already has the standby {:?}", follower.name);
-                return Err(Failure::new(Code::Conflict, message)
+                return Err(Error::new(ErrorKind::Conflict, message)
                     .hint("`tidewater snapshot clone VOLUME@standby NAME` copies a standby"));
             }
             follower.is_in_scope = true;
         }
-        Ok(added)
+        Ok(())
     }
 
     /// The newest backups of the volumes that match a prefix, and have never had a standby here.

@@ -1,4 +1,4 @@
-//! The scheduled backups, and the snapshot that each volume keeps as the base of its next one.
+//! Backs up the volumes under prefixes, and manages the snapshot that each volume keeps as the base of its next one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,30 +6,21 @@ use std::{
 };
 
 use futures::{StreamExt as _, future::join_all, stream};
-use tidewater_backup::{Access, Backup, Lock, Repository, Watcher};
-use tidewater_client::{Cluster, MetaCode, rpc};
+use tidewater_client::{MetaCode, rpc};
+use tidewater_proto::units::Span;
 
 use super::{
-    pruner::Pruner,
+    Schedule,
     second_disk::Detector,
-    settings::Schedule,
-    worker::{self, warn, watched},
+    worker::{Task, Tasks},
 };
-use crate::{
-    commands::{
-        backup::{
-            create::{self, Mode},
-            tracking,
-        },
-        sources::Sources,
-    },
-    failure::Failure,
-    interrupt::or_interrupted,
-    units::Span,
-};
+use crate::{Access, Backup, Error, Lock, Mode, Repository, VolumeSet, records};
 
 /// How long to wait for another process to attach a snapshot that it has just created.
 const GRACE: Duration = Duration::from_secs(3);
+
+/// A volume or the members of a group, as ids by name.
+pub(super) type Volumes = BTreeMap<String, u64>;
 
 /// A volume with the schedule's snapshots of it, oldest first.
 struct Member {
@@ -83,25 +74,11 @@ pub(super) fn tool_of(attachment: &rpc::Attachment) -> &str {
     attachment.instance.trim_start_matches("tidewater:")
 }
 
-pub(super) fn log_created(Backup { id, manifest, .. }: &Backup) {
-    tracing::info!(
-        volume = manifest.source.volume,
-        backup = id,
-        policy = manifest.source.policy.as_ref().map(|policy| &policy.name),
-        read_bytes = manifest.read_bytes,
-        added_bytes = manifest.added_bytes,
-        "created a backup"
-    );
-}
-
-pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
-    if schedule.backup_prefixes().next().is_none() {
-        return;
-    }
+pub(super) fn search(schedule: &Schedule<'_>) -> impl AsyncFnMut() -> Result<Tasks, Error> {
     let mut is_first = true;
     let mut released = BTreeSet::new();
     let mut second_disk = Detector::default();
-    let search = async || {
+    async move || {
         let (volumes, now_ms) = covered(schedule).await?;
         Box::pin(second_disk.observe(schedule, now_ms)).await;
         let (names, standbys) = select(schedule, volumes, is_first, second_disk.is_missing()).await;
@@ -110,31 +87,28 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
             release(schedule, name).await?;
         }
         released = standbys;
-        let mut tasks = BTreeMap::<String, Vec<String>>::new();
-        for name in names {
-            let groups = schedule.args.groups.iter().filter(|&group| name.starts_with(group));
+        let mut tasks = BTreeMap::<String, Volumes>::new();
+        for (name, id) in names {
+            let groups = schedule.settings.groups.iter().filter(|&group| name.starts_with(group));
             let key = match groups.max_by_key(|group| group.len()) {
-                Some(group) => format!("group {group:?}"),
-                None => format!("volume {name:?}"),
+                Some(group) => format!("back up group {group:?}"),
+                None => format!("back up volume {name:?}"),
             };
-            tasks.entry(key).or_default().push(name);
+            tasks.entry(key).or_default().insert(name, id);
         }
-        Ok(tasks)
-    };
-    let run = async |names: Vec<String>| Box::pin(back_up(schedule, pruner, &names)).await;
-    worker::serve(&schedule.cluster, schedule.pace, schedule.pace.period(), "back up", search, run)
-        .await;
+        Ok(tasks.into_iter().map(|(action, names)| (action, Task::Prefix(names))).collect())
+    }
 }
 
 /// Lists the volumes under the schedule's prefixes, and returns them with the leader's time. Their backup records also tell
 /// the destination which repository to expect at its location.
 pub(super) async fn covered(
-    schedule: &Schedule,
-) -> Result<(Vec<rpc::VolumeProtection>, u64), Failure> {
+    schedule: &Schedule<'_>,
+) -> Result<(Vec<rpc::VolumeProtection>, u64), Error> {
     let mut now_ms = 0;
     let mut volumes = Vec::new();
     for prefix in schedule.backup_prefixes() {
-        let (listed, listed_ms) = tracking::protection(&schedule.cluster, prefix).await?;
+        let (listed, listed_ms) = records::protection(schedule.cluster, prefix).await?;
         volumes.extend(listed);
         now_ms = listed_ms;
     }
@@ -145,11 +119,11 @@ pub(super) async fn covered(
 /// Returns the volumes to back up and the standbys, and reports the expected backup interval to the cluster. Only a
 /// schedule's first search may lengthen an interval, so the shortest interval among the running schedules prevails.
 async fn select(
-    schedule: &Schedule,
+    schedule: &Schedule<'_>,
     volumes: Vec<rpc::VolumeProtection>,
     is_first: bool,
     lacks_repository: bool,
-) -> (Vec<String>, BTreeSet<String>) {
+) -> (Volumes, BTreeSet<String>) {
     let Schedule { cluster, pace, .. } = schedule;
     let every_ms = pace.every.as_millis() as u64;
     let interval_ms =
@@ -172,16 +146,18 @@ async fn select(
         }
         let report = schedule.report(prefix, is_first && !lacks_repository || replaced.is_some());
         if let Err(error) = cluster.report_schedule(report).await {
-            warn(&format!("record the schedule of {prefix:?}"), &error.into());
+            schedule.warn(&format!("record the schedule of {prefix:?}"), &error.into());
         }
     }
     let mut intervals = BTreeMap::new();
+    let mut writable = Volumes::new();
     let mut standbys = BTreeSet::new();
     for volume in volumes {
         if volume.standby.is_some() {
             standbys.insert(volume.name);
         } else {
             intervals.insert(volume.name.clone(), interval_ms(&volume));
+            writable.insert(volume.name, volume.id);
         }
     }
     let unset = intervals.iter().filter(|&(_, &ms)| ms == 0 || replaces(ms));
@@ -190,52 +166,54 @@ async fn select(
         if let Err(error) =
             cluster.expect_backups(rpc::ExpectBackupsRequest { volume, every_ms }).await
         {
-            warn(&action, &error.into());
+            schedule.warn(&action, &error.into());
         }
     };
     stream::iter(unset.map(|(name, _)| name.clone()))
         .for_each_concurrent(pace.parallel, state)
         .await;
-    (intervals.into_keys().collect(), standbys)
+    (writable, standbys)
 }
 
 /// The name prefix of the schedule's snapshots, and the prefix that release 0.2.0 used, which omits the S3 server from its hash.
-fn stems(schedule: &Schedule) -> [String; 2] {
+fn stems(schedule: &Schedule<'_>) -> [String; 2] {
     let destination = schedule.destination.borrow();
     let address = destination.address.as_str();
     // The prefix derived from the bare path belongs to the first host's snapshots, so other hosts must not use it.
-    let former = if destination.has_host() {
-        address
-    } else {
-        schedule.args.location.repo.trim_end_matches('/')
-    };
+    let former =
+        if destination.has_host() { address } else { schedule.settings.repo.trim_end_matches('/') };
     [address, former]
         .map(|text| format!("backup-{}-", &blake3::hash(text.as_bytes()).to_hex()[..8]))
 }
 
 /// Deletes the schedule's snapshots of a volume that has become a standby. They would otherwise grow with every update.
-async fn release(schedule: &Schedule, name: &str) -> Result<(), Failure> {
+async fn release(schedule: &Schedule<'_>, name: &str) -> Result<(), Error> {
     let request = rpc::ListSnapshotsRequest { volume: name.to_owned() };
     let stems = stems(schedule);
     let mut snapshots = schedule.cluster.list_snapshots(request).await?.snapshots;
     snapshots.retain(|own| stems.iter().any(|stem| own.name.starts_with(stem)));
-    delete(&schedule.cluster, snapshots.iter()).await;
+    delete(schedule, snapshots.iter()).await;
     Ok(())
 }
 
 /// Backs up a volume or a group, and returns the time until it is due again.
-async fn back_up(
-    schedule: &Schedule,
-    pruner: &Pruner,
-    names: &[String],
-) -> Result<Duration, Failure> {
-    let Schedule { cluster, pace, .. } = schedule;
+pub(super) async fn run(schedule: &Schedule<'_>, volumes: &Volumes) -> Result<Duration, Error> {
+    let result = Box::pin(back_up(schedule, volumes)).await;
+    if let Err(error) = &result {
+        let address = schedule.destination.borrow().address.clone();
+        schedule.report_failure(&address, volumes.values().copied().collect(), error).await;
+    }
+    result
+}
+
+async fn back_up(schedule: &Schedule<'_>, names: &Volumes) -> Result<Duration, Error> {
+    let Schedule { cluster, pace, pruner, .. } = schedule;
     let _turn = pruner.admit_backup().await;
-    let (repository, id) = or_interrupted(Box::pin(schedule.own_repository())).await?;
+    let (repository, id) = schedule.or_stopped(Box::pin(schedule.own_repository())).await?;
     let [stem, _] = stems(schedule);
     let address = schedule.destination.borrow().address.clone();
-    or_interrupted(Box::pin(pruner.renew_claim(schedule, &repository, &id))).await?;
-    let members = or_interrupted(members(schedule, names)).await?;
+    schedule.or_stopped(Box::pin(pruner.renew_claim(schedule, &repository, &id))).await?;
+    let members = schedule.or_stopped(members(schedule, names)).await?;
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);
     }
@@ -248,7 +226,7 @@ async fn back_up(
     for member in &members {
         let mut between = member.unused(&member.snapshots);
         between.next_back();
-        delete(cluster, between.skip(1)).await;
+        delete(schedule, between.skip(1)).await;
     }
     let newest = members.iter().flat_map(|member| &member.snapshots).map(|own| own.id).max();
     let request = rpc::CreateSnapshotRequest {
@@ -263,21 +241,18 @@ async fn back_up(
             created => created?.snapshots,
         };
         let volumes = members.iter().map(|member| member.volume.clone()).collect();
-        let sources = Sources { volumes, snapshots };
-        let copy = async |watch: Watcher<'_>| {
-            create::copy_all(cluster, lock, &sources, Mode::Incremental, watch).await
+        let sources = VolumeSet { volumes, snapshots };
+        let record = async |backup: &Backup| {
+            records::record(cluster, backup, &address, &id).await;
+            Ok(())
         };
-        let backups = watched(copy).await;
-        if backups.is_err() {
-            delete(cluster, sources.snapshots.iter()).await;
-        }
-        for backup in &backups? {
-            tracking::record(cluster, backup, &address, &id).await;
-            log_created(backup);
+        if let Err(error) = schedule.copy(lock, &sources, Mode::Incremental, record).await {
+            delete(schedule, sources.snapshots.iter()).await;
+            return Err(error);
         }
         for member in &members {
             delete(
-                cluster,
+                schedule,
                 member.unused(&member.snapshots).chain(member.unused(&member.inherited)),
             )
             .await;
@@ -288,11 +263,11 @@ async fn back_up(
 }
 
 /// Omits the volumes that have been deleted or demoted since the search.
-async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, Failure> {
-    let cluster = &schedule.cluster;
+async fn members(schedule: &Schedule<'_>, names: &Volumes) -> Result<Vec<Member>, Error> {
+    let cluster = schedule.cluster;
     let [stem, former_stem] = stems(schedule);
     let mut members = Vec::new();
-    for name in names {
+    for name in names.keys() {
         let request = rpc::ListSnapshotsRequest { volume: name.clone() };
         let listed = match cluster.list_snapshots(request).await {
             Err(error) if error.code == MetaCode::NotFound => continue,
@@ -318,13 +293,13 @@ async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, F
 }
 
 /// Deletes snapshots. A failure is only logged, because a later backup deletes the leftovers.
-async fn delete(cluster: &Cluster, snapshots: impl Iterator<Item = &rpc::Snapshot>) {
+async fn delete(schedule: &Schedule<'_>, snapshots: impl Iterator<Item = &rpc::Snapshot>) {
     for snapshot in snapshots {
         let rpc::Snapshot { volume, name, .. } = snapshot;
-        if let Err(error) = cluster.delete_snapshot(snapshot.into()).await
+        if let Err(error) = schedule.cluster.delete_snapshot(snapshot.into()).await
             && error.code != MetaCode::NotFound
         {
-            warn(&format!("delete snapshot {name:?} of volume {volume:?}"), &error.into());
+            schedule.warn(&format!("delete snapshot {name:?} of volume {volume:?}"), &error.into());
         }
     }
 }

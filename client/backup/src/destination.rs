@@ -2,14 +2,19 @@
 //!
 //! Hosts may have different disks at one path. The cluster records the first as `PATH`, and others as `PATH on HOST`.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Component, Path, PathBuf},
+};
 
+use futures::future::LocalBoxFuture;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use tidewater_backup::{ErrorKind, Repository};
 use tidewater_client::rpc;
 
-use super::Location;
-use crate::failure::{Code, Failure};
+use crate::{Error, ErrorKind, Repository};
+
+/// Opens the repository with its current key. If the argument is true, creates a missing repository.
+pub type Opener<'a> = &'a dyn Fn(bool) -> LocalBoxFuture<'static, Result<Repository, Error>>;
 
 /// The ids that a repository is known by, each with its newest backup.
 type Ids = BTreeMap<String, rpc::LastBackup>;
@@ -26,9 +31,8 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    pub(crate) fn new(location: &Location) -> Result<Self, Failure> {
-        let location = location.address()?;
-        Ok(Self { address: location.clone(), location, known: BTreeMap::new() })
+    pub(crate) fn new(location: String) -> Self {
+        Self { address: location.clone(), location, known: BTreeMap::new() }
     }
 
     /// The volume's record for this location.
@@ -88,18 +92,18 @@ impl Destination {
     }
 
     /// Opens the repository for backups, and creates it if it is new.
-    pub(crate) async fn open(&self, location: &Location) -> Result<Repository, Failure> {
+    pub(crate) async fn open(&self, open: Opener<'_>) -> Result<Repository, Error> {
         let may_create = self.may_create();
-        location.open(may_create).await.map_err(|error| match error.kind {
+        open(may_create).await.map_err(|error| match error.kind {
             ErrorKind::NotFound if self.is_known() => self.vanished(),
-            ErrorKind::NotFound if !may_create => Failure::from(error)
+            ErrorKind::NotFound if !may_create => error
                 .hint("another host has a repository at this path; mount a disk here, or choose another path"),
-            _ => error.into(),
+            _ => error,
         })
     }
 
     /// Returns the id of `repository`, and adopts the address that it is known by. Fails if it has replaced another.
-    pub(crate) async fn identify(&mut self, repository: &Repository) -> Result<String, Failure> {
+    pub(crate) async fn identify(&mut self, repository: &Repository) -> Result<String, Error> {
         // The bare path comes last, because it may still have records from before this host got its own address.
         for (address, ids) in self.known.iter().rev() {
             let known: Vec<_> =
@@ -113,17 +117,17 @@ impl Destination {
         id.ok_or_else(|| self.replaced())
     }
 
-    pub(crate) fn vanished(&self) -> Failure {
-        self.changed(Code::NotFound, "has vanished")
+    pub(crate) fn vanished(&self) -> Error {
+        self.changed(ErrorKind::NotFound, "has vanished")
     }
 
-    pub(crate) fn replaced(&self) -> Failure {
-        self.changed(Code::Conflict, "has been replaced, or this host has another one there")
+    pub(crate) fn replaced(&self) -> Error {
+        self.changed(ErrorKind::Conflict, "has been replaced, or this host has another one there")
     }
 
-    fn changed(&self, code: Code, change: &str) -> Failure {
+    fn changed(&self, kind: ErrorKind, change: &str) -> Error {
         let message = format!("the repository with the last backups at {} {change}", self.address);
-        Failure::new(code, message).hint(
+        Error::new(kind, message).hint(
             "check the mount or the server; to start again at this location, run `tidewater backup forget` with it",
         )
     }
@@ -137,4 +141,42 @@ fn is_on_mounted_disk(path: &str) -> bool {
         Some((status.stx_mnt_id, status.stx_dev_major, status.stx_dev_minor))
     };
     Path::new(path).ancestors().find_map(mount) != mount(Path::new("/"))
+}
+
+/// Resolves each `..` in a directory's address, so that a policy and a schedule can compare theirs. Other symbolic links
+/// stay, because they may differ between hosts.
+pub fn without_parent_steps(address: &str) -> String {
+    if !address.starts_with('/') {
+        return address.to_owned();
+    }
+    let mut path = PathBuf::new();
+    for component in Path::new(address).components() {
+        if component != Component::ParentDir {
+            path.push(component);
+            continue;
+        }
+        // The parent of a link is that of its target.
+        if path.is_symlink() {
+            path = path.canonicalize().unwrap_or(path);
+        }
+        path.pop();
+    }
+    path.display().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parent_steps_are_resolved_as_the_kernel_would() {
+        assert_eq!(without_parent_steps("/none/a/../../../repo"), "/repo");
+        assert_eq!(without_parent_steps("s3://bucket/a/../b"), "s3://bucket/a/../b");
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        std::fs::create_dir_all(root.join("disk/mount")).unwrap();
+        std::os::unix::fs::symlink("disk/mount", root.join("link")).unwrap();
+        let resolved = without_parent_steps(&format!("{}/link/../repo", root.display()));
+        assert_eq!(Path::new(&resolved), root.join("disk/repo"));
+    }
 }

@@ -1,49 +1,65 @@
 //! Applies the backups of one snapshot to their standbys, and commits them together.
 
-use tidewater_backup::{
-    Backup, Repository, Watcher,
-    standby::{Contents, Delta, Known, Position, SourceKey},
-};
+use serde::Serialize;
 use tidewater_client::{Cluster, StandbyWriter, Volume, rpc};
 
-use super::view::Updated;
-use crate::{failure::Failure, output::time};
+use super::{Contents, Delta, Known, Position, SourceKey};
+use crate::{Backup, Error, Repository, Watcher};
 
 /// The part of a member's progress that stands for the comparison.
 const COMPARISON_SHARE: f64 = 0.1;
 
 /// The next backup of one standby, or of each standby in a group.
 #[derive(Debug)]
-pub(crate) struct Update {
-    pub(super) members: Vec<Member>,
+pub struct Update {
+    /// The standbys that are committed together.
+    pub members: Vec<Member>,
 }
 
+/// One standby of an [`Update`].
 #[derive(Debug)]
-pub(super) struct Member {
-    pub(super) name: String,
-    pub(super) backup: Backup,
+pub struct Member {
+    /// The standby's name.
+    pub name: String,
+    /// The backup to apply.
+    pub backup: Backup,
     /// What the cluster records once the backup is applied.
     pub(super) position: Position,
     /// The standby does not exist yet.
-    pub(super) is_new: bool,
+    pub is_new: bool,
     /// Set if the standby must first be created or grown.
     pub(super) volume: Option<rpc::CreateVolumeRequest>,
     /// The standby's contents, if a demotion has just read them.
-    pub(super) contents: Option<Contents>,
+    pub contents: Option<Contents>,
+}
+
+/// A standby that has received a backup.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Updated {
+    /// The standby's name.
+    pub volume: String,
+    /// The backup's id.
+    pub backup: String,
+    /// When the backup's snapshot was taken, in RFC 3339 format.
+    pub snapshot_time: String,
+    /// The uncompressed size of the downloaded chunks.
+    pub fetched_bytes: u64,
 }
 
 impl Update {
-    pub(crate) fn names(&self) -> Vec<String> {
+    /// The names of all members.
+    pub fn names(&self) -> Vec<String> {
         self.members.iter().map(|member| member.name.clone()).collect()
     }
 
     /// The standbys that do not exist yet.
-    pub(crate) fn new_names(&self) -> impl Iterator<Item = &str> {
+    pub fn new_names(&self) -> impl Iterator<Item = &str> {
         self.members.iter().filter(|member| member.is_new).map(|member| member.name.as_str())
     }
 
     /// Creates the missing standbys. Returns those that were refused, without which the rest of the group continues.
-    pub(crate) async fn create_standbys(&mut self, cluster: &Cluster) -> Vec<(String, Failure)> {
+    pub async fn create_standbys(&mut self, cluster: &Cluster) -> Vec<(String, Error)> {
         let mut refused = Vec::new();
         for member in self.members.iter_mut().filter(|member| member.is_new) {
             let request = preparation(member.volume.take(), &member.backup);
@@ -51,7 +67,7 @@ impl Update {
                 Ok(_) => member.is_new = false,
                 Err(error) => {
                     let message = format!("cannot create standby {:?}: {error}", member.name);
-                    refused.push((member.name.clone(), Failure { message, ..error.into() }));
+                    refused.push((member.name.clone(), Error { message, ..error.into() }));
                 }
             }
         }
@@ -68,7 +84,8 @@ fn preparation(
     rpc::PrepareStandbyRequest { volume, source: Some(source_of(backup)), keys }
 }
 
-pub(super) fn source_of(backup: &Backup) -> rpc::StandbySource {
+/// The volume that `backup` was taken of.
+pub fn source_of(backup: &Backup) -> rpc::StandbySource {
     let source = &backup.manifest.source;
     rpc::StandbySource {
         cluster: source.cluster.clone(),
@@ -77,22 +94,24 @@ pub(super) fn source_of(backup: &Backup) -> rpc::StandbySource {
     }
 }
 
-pub(super) fn source_key(standby: &rpc::Standby) -> SourceKey<'_> {
+/// The volume that `standby` follows.
+pub fn source_key(standby: &rpc::Standby) -> SourceKey<'_> {
     standby.source.as_ref().map_or(("", 0), |source| (&source.cluster, source.volume_id))
 }
 
-pub(super) async fn close(writers: Vec<StandbyWriter>) {
+/// Detaches the standbys without committing them.
+pub async fn close(writers: Vec<StandbyWriter>) {
     futures::future::join_all(writers.into_iter().map(StandbyWriter::close)).await;
 }
 
 /// After a failure, every standby still holds its previous backup. An update that another process has overtaken does
 /// nothing.
-pub(crate) async fn apply(
+pub async fn apply(
     cluster: &Cluster,
     repository: &Repository,
     Update { members }: Update,
     watch: Watcher<'_>,
-) -> Result<Vec<Updated>, Failure> {
+) -> Result<Vec<Updated>, Error> {
     let mut writers = Vec::new();
     let mut updated = Vec::new();
     let written = Box::pin(async {
@@ -111,10 +130,14 @@ pub(crate) async fn apply(
                 fetched_bytes: write(repository, member, writer, &watch).await?,
                 volume: member.name.clone(),
                 backup: member.backup.id.clone(),
-                snapshot_time: time(member.position.snapshot_ms),
+                snapshot_time: jiff::Timestamp::from_millisecond(
+                    member.position.snapshot_ms.cast_signed(),
+                )
+                .unwrap_or_default()
+                .to_string(),
             });
         }
-        Ok::<_, Failure>(())
+        Ok::<_, Error>(())
     })
     .await;
     if written.is_err() || updated.is_empty() {
@@ -148,7 +171,7 @@ async fn write(
     member: &Member,
     writer: &StandbyWriter,
     watch: Watcher<'_>,
-) -> Result<u64, Failure> {
+) -> Result<u64, Error> {
     let base = match writer.standby().and_then(Position::of) {
         None => Some(Contents::default()),
         Some(held) => {
@@ -172,7 +195,7 @@ async fn write(
                 report((done * data_bytes as f64) as u64);
                 watch(COMPARISON_SHARE + done * (1.0 - COMPARISON_SHARE))
             };
-            delta.apply(volume, &writing).await.map_err(Failure::from)
+            delta.apply(volume, &writing).await
         };
         Box::pin(writer.update(data_bytes, fill)).await?;
     }

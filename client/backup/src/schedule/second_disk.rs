@@ -1,7 +1,7 @@
 //! Distinguishes a repository that is lost from one that another host has at the same path.
 
-use super::settings::Schedule;
-use crate::failure::Code;
+use super::Schedule;
+use crate::ErrorKind;
 
 #[derive(Default)]
 pub(super) struct Detector {
@@ -18,14 +18,13 @@ impl Detector {
 
     /// Gives the schedule an address of its own once the recorded repository has proved to be elsewhere. `now_ms` is
     /// the leader's time at the latest search.
-    pub(super) async fn observe(&mut self, schedule: &Schedule, now_ms: u64) {
+    pub(super) async fn observe(&mut self, schedule: &Schedule<'_>, now_ms: u64) {
         let destination = schedule.destination.borrow().clone();
         let is_missing = destination.is_ambiguous()
             && destination.is_known()
-            && schedule
-                .own_repository()
-                .await
-                .is_err_and(|failure| matches!(failure.code, Code::NotFound | Code::Conflict));
+            && schedule.own_repository().await.is_err_and(|failure| {
+                matches!(failure.kind, ErrorKind::NotFound | ErrorKind::Conflict)
+            });
         // The first search predates the miss, so its time proves nothing.
         if !std::mem::replace(&mut self.was_missing, is_missing) || !is_missing {
             self.missing_since_ms = None;

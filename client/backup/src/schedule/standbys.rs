@@ -3,36 +3,41 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     time::Duration,
 };
 
 use futures::{StreamExt as _, stream};
-use tidewater_backup::{Catalog, Watcher};
 use tidewater_client::rpc::{self, StandbyProblemKind as Kind};
 
 use super::{
-    settings::Schedule,
-    worker::{self, warn, watched},
+    Schedule,
+    worker::{Task, Tasks, watched},
 };
 use crate::{
-    commands::standby::{self, Scope, Update, UpdatePlan},
-    failure::Failure,
+    Catalog, Error, Watcher,
+    standby::{self, Scope, Update, UpdatePlan},
 };
 
-pub(super) async fn serve(schedule: &Schedule) {
-    let Schedule { cluster, args, pace, .. } = schedule;
-    if args.standbys.is_empty() {
-        return;
-    }
-    let scope =
-        Scope { prefixes: args.standbys.clone(), replicas: args.replicas, ..Scope::default() };
+/// Why the last attempt to create each missing standby has failed.
+pub(super) type Refusals = Rc<RefCell<BTreeMap<String, String>>>;
+
+pub(super) fn search(schedule: &Schedule<'_>) -> impl AsyncFnMut() -> Result<Tasks, Error> {
+    let Schedule { cluster, settings, .. } = schedule;
+    let scope = Scope {
+        prefixes: settings.standbys.clone(),
+        replicas: settings.replicas,
+        ..Scope::default()
+    };
     let mut catalog = Catalog::default();
     let mut logged = BTreeSet::new();
     let mut is_first = true;
     let mut previous = BTreeSet::new();
-    // Why the last attempt to create each missing standby has failed.
-    let refusals = RefCell::new(BTreeMap::<String, String>::new());
-    let search = async || {
+    let refusals = Refusals::default();
+    async move || {
+        if settings.standbys.is_empty() {
+            return Ok(Tasks::new());
+        }
         // Set the expected interval first, so that the standbys are reported as lagging if the repository is unreachable.
         expect(schedule, is_first).await?;
         let is_first = std::mem::take(&mut is_first);
@@ -50,7 +55,7 @@ pub(super) async fn serve(schedule: &Schedule) {
             }
         };
         let mut problems = plan.problems.clone();
-        for prefix in &args.standbys {
+        for prefix in &settings.standbys {
             if !catalog.backups.iter().any(|b| b.manifest.source.volume.starts_with(prefix)) {
                 let message = format!("the repository has no backups under the prefix {prefix:?}");
                 problems.push(standby::problem(prefix, Kind::Missing, message));
@@ -66,32 +71,37 @@ pub(super) async fn serve(schedule: &Schedule) {
         logged = warnings;
         problems.extend(missing(&plan, &mut refusals.borrow_mut()));
         report(schedule, &problems, is_first, false).await;
-        let keyed = |update: Update| (format!("standby {:?}", update.names().join(", ")), update);
-        Ok(plan.updates.into_iter().map(keyed).collect())
-    };
-    let run = async |mut update: Update| {
-        let mut result = Ok(Duration::ZERO);
-        for (name, failure) in update.create_standbys(cluster).await {
-            refusals.borrow_mut().insert(name, failure.message.clone());
-            result = Err(failure);
-        }
-        let apply = async |watch: Watcher<'_>| {
-            let repository = schedule.repository().await?;
-            Box::pin(standby::apply(cluster, &repository, update, watch)).await
+        let keyed = |update: Update| {
+            (
+                format!("update standby {:?}", update.names().join(", ")),
+                Task::Standby(update, Rc::clone(&refusals)),
+            )
         };
-        for updated in watched(apply).await? {
-            let volume = updated.volume;
-            let backup = updated.backup;
-            tracing::info!(
-                volume,
-                backup,
-                fetched_bytes = updated.fetched_bytes,
-                "updated a standby"
-            );
-        }
-        result
+        Ok(plan.updates.into_iter().map(keyed).collect())
+    }
+}
+
+pub(super) async fn run(
+    schedule: &Schedule<'_>,
+    mut update: Update,
+    refusals: &Refusals,
+) -> Result<Duration, Error> {
+    let cluster = schedule.cluster;
+    let mut result = Ok(Duration::ZERO);
+    for (name, failure) in update.create_standbys(cluster).await {
+        refusals.borrow_mut().insert(name, failure.message.clone());
+        result = Err(failure);
+    }
+    let apply = async |watch: Watcher<'_>| {
+        let repository = schedule.repository().await?;
+        Box::pin(standby::apply(cluster, &repository, update, watch)).await
     };
-    worker::serve(&schedule.cluster, *pace, pace.period(), "update", search, run).await;
+    for updated in schedule.or_stopped(Box::pin(watched(apply))).await? {
+        let volume = updated.volume;
+        let backup = updated.backup;
+        tracing::info!(volume, backup, fetched_bytes = updated.fetched_bytes, "updated a standby");
+    }
+    result
 }
 
 /// The standbys that the plan has yet to create. Forgets the refusals of all others.
@@ -106,25 +116,25 @@ fn missing(plan: &UpdatePlan, refusals: &mut BTreeMap<String, String>) -> Vec<rp
 }
 
 async fn report(
-    schedule: &Schedule,
+    schedule: &Schedule<'_>,
     problems: &[rpc::StandbyProblem],
     is_first: bool,
     is_partial: bool,
 ) {
-    for prefix in &schedule.args.standbys {
+    for prefix in &schedule.settings.standbys {
         let report = rpc::ScheduleReport { is_partial, ..schedule.report(prefix, is_first) };
-        if let Err(failure) = standby::report(&schedule.cluster, report, problems).await {
-            warn(&format!("record the state of the standbys under {prefix:?}"), &failure);
+        if let Err(failure) = standby::report(schedule.cluster, report, problems).await {
+            schedule.warn(&format!("record the state of the standbys under {prefix:?}"), &failure);
         }
     }
 }
 
 /// Tells the cluster how often each standby should be updated. Only the first search `replaces` a different interval, or two
 /// schedules would overwrite each other's interval forever.
-async fn expect(schedule: &Schedule, replaces: bool) -> Result<(), Failure> {
-    let Schedule { cluster, args, pace, .. } = schedule;
+async fn expect(schedule: &Schedule<'_>, replaces: bool) -> Result<(), Error> {
+    let Schedule { cluster, settings, pace, .. } = schedule;
     let every_ms = pace.every.as_millis() as u64;
-    for prefix in &args.standbys {
+    for prefix in &settings.standbys {
         let mut standbys = cluster.list_standbys(prefix).await?;
         standbys.retain(|standby| {
             standby.state() != rpc::StandbyState::Promoted
@@ -135,7 +145,7 @@ async fn expect(schedule: &Schedule, replaces: bool) -> Result<(), Failure> {
             if let Err(error) =
                 cluster.expect_standby(rpc::ExpectStandbyRequest { volume, every_ms }).await
             {
-                warn(&action, &error.into());
+                schedule.warn(&action, &error.into());
             }
         };
         stream::iter(standbys).for_each_concurrent(pace.parallel, state).await;

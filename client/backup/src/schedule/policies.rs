@@ -7,32 +7,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_backup::{Access, Backup, ErrorKind, Lock, PolicyMark, Repository, Watcher};
 use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
 use super::{
-    backups::{log_created, tool_of},
-    pruner::{Pruner, fence_older_pruners},
-    queue::Pace,
-    settings::Schedule,
-    worker::{self, warn, watched},
+    Schedule,
+    prefixes::tool_of,
+    pruner::fence_older_pruners,
+    worker::{Task, Tasks},
 };
 use crate::{
-    commands::{
-        backup::{
-            create::{self, Mode},
-            policy::{repository_of, without_parent_steps},
-            tracking,
-        },
-        sources::Sources,
-    },
-    failure::{Code, Failure},
-    interrupt::or_interrupted,
+    Access, Backup, Error, ErrorKind, Lock, Mode, PolicyMark, Repository, VolumeSet,
+    records::{self, repository_of},
+    without_parent_steps,
 };
 
-/// Takes the place of `--every` in the queue, where it limits the backoff and decides which tasks are slow.
-pub(super) const NOMINAL_INTERVAL: Duration = Duration::from_mins(1);
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// How many of a policy's recorded backups `open` looks for in the repository, before it falls back to reading every manifest.
 const RECORDED_MAX: usize = 8;
 
@@ -44,21 +33,31 @@ struct FoundPolicy {
 }
 
 /// Volumes whose newest snapshots were taken at one instant.
-struct Cut {
+pub(super) struct Cut {
     policy: Rc<FoundPolicy>,
     volumes: Vec<rpc::PolicyVolume>,
 }
 
-pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
-    if !schedule.args.policies {
-        return;
-    }
+pub(super) fn search(schedule: &Schedule<'_>) -> impl AsyncFnMut() -> Result<Tasks, Error> {
     let mut logged = None;
-    let search = async || {
+    let mut listed_version = None;
+    let mut cuts = BTreeMap::<String, Rc<Cut>>::new();
+    let tasks = |cuts: &BTreeMap<String, Rc<Cut>>| -> Tasks {
+        cuts.iter().map(|(action, cut)| (action.clone(), Task::Policy(Rc::clone(cut)))).collect()
+    };
+    async move || {
+        if !schedule.settings.policies {
+            return Ok(Tasks::new());
+        }
+        // The version only saves work, and the previous release has none.
+        let version = schedule.cluster.get_policy_version(rpc::Empty {}).await.ok();
+        if version.is_some() && version == listed_version {
+            return Ok(tasks(&cuts));
+        }
         let policies = served(schedule).await?;
         let names: Vec<_> = policies.iter().map(|policy| policy.name.clone()).collect();
         if logged.as_ref() != Some(&names) {
-            let repository = schedule.args.location.address()?;
+            let repository = &schedule.settings.address;
             if names.is_empty() {
                 tracing::warn!(
                     repository,
@@ -69,45 +68,54 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
             }
             logged = Some(names);
         }
-        let mut tasks = BTreeMap::new();
+        cuts.clear();
+        listed_version = version;
         for policy in &policies {
             match schedule.cluster.policy_volumes(policy).await {
-                Ok(volumes) => tasks.extend(due(policy.into(), volumes)),
+                Ok(volumes) => cuts.extend(due(policy.into(), volumes)),
                 Err(error) => {
-                    warn(&format!("list the volumes of policy {:?}", policy.name), &error.into());
+                    listed_version = None;
+                    schedule.warn(
+                        &format!("list the volumes of policy {:?}", policy.name),
+                        &error.into(),
+                    );
                 }
             }
         }
-        Ok(tasks)
-    };
-    let run = async |cut: Cut| {
-        let started = Instant::now();
-        if !Box::pin(back_up(schedule, pruner, &cut)).await? {
-            // A delay would also hold up the cut that the next search finds. With a short policy interval, every snapshot could
-            // then expire before its backup starts.
-            return Ok(Duration::ZERO);
-        }
-        // A search during the backup may have queued this cut again. Wait for the next search, which removes it from the queue.
-        Ok(started.elapsed() + SEARCH_INTERVAL)
-    };
-    let pace = Pace { every: NOMINAL_INTERVAL, ..schedule.pace };
-    worker::serve(&schedule.cluster, pace, SEARCH_INTERVAL, "back up", search, run).await;
+        Ok(tasks(&cuts))
+    }
+}
+
+pub(super) async fn run(schedule: &Schedule<'_>, cut: &Cut) -> Result<Duration, Error> {
+    let started = Instant::now();
+    let result = Box::pin(back_up(schedule, cut)).await;
+    if let Err(error) = &result {
+        let volumes = cut.volumes.iter().map(|volume| volume.id).collect();
+        schedule.report_failure(&schedule.settings.address, volumes, error).await;
+    }
+    if !result? {
+        // A delay would also hold up the cut that the next search finds. With a short policy interval, every snapshot could
+        // then expire before its backup starts.
+        return Ok(Duration::ZERO);
+    }
+    // A search during the backup may have queued this cut again. Wait for the next search, which removes it from the queue.
+    Ok(started.elapsed() + SEARCH_INTERVAL)
 }
 
 /// The policies that back up to this schedule's repository.
-pub(super) async fn served(schedule: &Schedule) -> Result<Vec<rpc::ProtectionPolicy>, Failure> {
-    if !schedule.args.policies {
+pub(super) async fn served(schedule: &Schedule<'_>) -> Result<Vec<rpc::ProtectionPolicy>, Error> {
+    if !schedule.settings.policies {
         return Ok(Vec::new());
     }
-    let address = without_parent_steps(&schedule.args.location.address()?);
+    let address = without_parent_steps(&schedule.settings.address);
     let mut policies =
         schedule.cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
     policies.retain(|policy| repository_of(policy) == address);
     Ok(policies)
 }
 
-/// The cuts that lack a backup, by their key in the queue.
-fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Cut> {
+/// The cuts that lack a backup.
+fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Rc<Cut>> {
     let mut recorded: Vec<_> = volumes.iter().filter(|volume| !volume.backup.is_empty()).collect();
     recorded.sort_by_key(|volume| Reverse(volume.backup_snapshot_id));
     let recorded = recorded.iter().take(RECORDED_MAX).map(|volume| volume.backup.clone()).collect();
@@ -124,28 +132,28 @@ fn due(mark: PolicyMark, volumes: Vec<rpc::PolicyVolume>) -> BTreeMap<String, Cu
     });
     let keyed = |volumes: Vec<rpc::PolicyVolume>| {
         let kind = if volumes[0].cut_volumes > 1 { "the group of" } else { "volume" };
-        let key = format!("{kind} {:?} for policy {:?}", volumes[0].name, policy.mark.name);
-        (key, Cut { policy: Rc::clone(&policy), volumes })
+        let key = format!("back up {kind} {:?} for policy {:?}", volumes[0].name, policy.mark.name);
+        (key, Rc::new(Cut { policy: Rc::clone(&policy), volumes }))
     };
     cuts.into_values().map(keyed).collect()
 }
 
 /// Returns false if the cut no longer needs a backup by this process.
-async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool, Failure> {
-    let cluster = &schedule.cluster;
+async fn back_up(schedule: &Schedule<'_>, cut: &Cut) -> Result<bool, Error> {
+    let cluster = schedule.cluster;
     let mark = &cut.policy.mark;
     let listed = cut.volumes.len();
     let total = cut.volumes[0].cut_volumes as usize;
     // A restore would mistake the backup of part of a group for a complete group.
     if listed < total {
         let message = format!("only {listed} of the snapshot's {total} volumes are listed");
-        return Err(Failure::new(Code::Conflict, message)
+        return Err(Error::new(ErrorKind::Conflict, message)
             .hint("the certificate must grant the entire group; if a volume has left it, backups resume with the next snapshot"));
     }
-    let _turn = pruner.admit_backup().await;
-    let repository = or_interrupted(Box::pin(open(schedule, &cut.policy))).await?;
-    or_interrupted(Box::pin(fence_older_pruners(cluster, &repository))).await?;
-    let sources = match or_interrupted(async { Ok(sources(cluster, cut).await) }).await? {
+    let _turn = schedule.pruner.admit_backup().await;
+    let repository = schedule.or_stopped(Box::pin(open(schedule, &cut.policy))).await?;
+    schedule.or_stopped(Box::pin(fence_older_pruners(cluster, &repository))).await?;
+    let sources = match schedule.or_stopped(async { Ok(sources(cluster, cut).await) }).await? {
         // The snapshot has expired or the volume has gone since the search.
         Err(error) if error.code == MetaCode::NotFound => None,
         found => found?,
@@ -161,30 +169,22 @@ async fn back_up(schedule: &Schedule, pruner: &Pruner, cut: &Cut) -> Result<bool
             backup: backup.id.clone(),
             snapshot_id: source.snapshot_id,
             snapshot_ms: source.snapshot_ms,
-            location: schedule.args.location.address()?,
+            location: schedule.settings.address.clone(),
         };
         cluster.record_policy_backup(request).await?;
+        // For `volume show` and the metrics. The location is left empty, or this record would hide that another schedule for
+        // the same repository has stopped.
+        records::record(cluster, backup, "", "").await;
         Ok(())
     };
-    let work = async |lock: &Lock<'_>| {
-        let copy = async |watch: Watcher<'_>| {
-            let mode = Mode::Policy(mark);
-            create::copy_and_record(cluster, lock, &sources, mode, watch, &record).await
-        };
-        for backup in watched(copy).await? {
-            // For `volume show` and the metrics. The location is left empty, or this record would hide that another schedule for
-            // the same repository has stopped.
-            tracking::record(cluster, &backup, "", "").await;
-            log_created(&backup);
-        }
-        Ok(())
-    };
+    let work =
+        async |lock: &Lock<'_>| schedule.copy(lock, &sources, Mode::Policy(mark), record).await;
     Box::pin(Lock::hold(&repository, Access::Backup, false, work)).await.map(|()| true)
 }
 
 /// Returns `None` if another process is backing up the snapshot, or its name has been reused.
-async fn sources(cluster: &Cluster, cut: &Cut) -> Result<Option<Sources>, MetaError> {
-    let mut sources = Sources { volumes: Vec::new(), snapshots: Vec::new() };
+async fn sources(cluster: &Cluster, cut: &Cut) -> Result<Option<VolumeSet>, MetaError> {
+    let mut sources = VolumeSet { volumes: Vec::new(), snapshots: Vec::new() };
     let writable = cut.volumes.iter().filter(|volume| !volume.is_standby);
     for newest in writable.filter_map(|volume| volume.newest.as_ref()) {
         let volume =
@@ -206,14 +206,14 @@ async fn sources(cluster: &Cluster, cut: &Cut) -> Result<Option<Sources>, MetaEr
 }
 
 /// Opens the repository for writing. Fails if the one with the policy's backups has vanished or been replaced.
-async fn open(schedule: &Schedule, policy: &FoundPolicy) -> Result<Rc<Repository>, Failure> {
+async fn open(schedule: &Schedule<'_>, policy: &FoundPolicy) -> Result<Rc<Repository>, Error> {
     if policy.recorded.is_empty() {
         return Ok(schedule.own_repository().await?.0);
     }
     let existing = async {
-        schedule.args.location.open(false).await.map_err(|error| match error.kind {
+        (schedule.open)(false).await.map_err(|error| match error.kind {
             ErrorKind::NotFound => schedule.destination.borrow().vanished(),
-            _ => error.into(),
+            _ => error,
         })
     };
     let repository = schedule.cached(existing).await?;

@@ -24,7 +24,17 @@ impl Pace {
     }
 }
 
+/// Where tasks come from. Each source is searched at its own interval.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Policy,
+    Prefix,
+    Standby,
+    Chore,
+}
+
 struct Entry<T> {
+    source: Source,
     /// Each search replaces the task, so that none starts from an old search.
     task: Option<T>,
     offered: Instant,
@@ -45,16 +55,25 @@ impl<T> Queue<T> {
         Self { pace, entries: BTreeMap::new(), running: BTreeMap::new() }
     }
 
-    /// Replaces the waiting tasks with the result of a search.
-    pub(super) fn offer(&mut self, tasks: BTreeMap<String, T>, now: Instant) {
+    /// Replaces the waiting tasks of `source` with the result of a search.
+    pub(super) fn offer(&mut self, source: Source, tasks: BTreeMap<String, T>, now: Instant) {
         // A standby is offered only when it has a new backup, and keeps its record in between.
         self.entries.retain(|key, entry| {
+            if entry.source != source {
+                return true;
+            }
             entry.task = None;
             tasks.contains_key(key) || now - entry.offered < 2 * self.pace.every
         });
         for (key, task) in tasks {
-            let new =
-                Entry { task: None, offered: now, due: now, backoff: RETRY_MIN, was_quick: false };
+            let new = Entry {
+                source,
+                task: None,
+                offered: now,
+                due: now,
+                backoff: RETRY_MIN,
+                was_quick: false,
+            };
             let entry = self.entries.entry(key).or_insert(new);
             entry.task = Some(task);
             entry.offered = now;
@@ -115,7 +134,11 @@ mod tests {
         for second in 0..seconds {
             let now = origin + Duration::from_secs(second);
             if second.is_multiple_of(10) {
-                queue.offer((0..volumes(second)).map(|n| (n.to_string(), n)).collect(), now);
+                queue.offer(
+                    Source::Prefix,
+                    (0..volumes(second)).map(|n| (n.to_string(), n)).collect(),
+                    now,
+                );
             }
             for (key, (_, succeeds)) in running.extract_if(.., |_, (end, _)| *end <= second) {
                 queue.finish(&key, succeeds.then_some(PACE.every), now);
@@ -144,6 +167,17 @@ mod tests {
                 assert!(is_regular && starts.len() > 25, "seed {seed}: {starts:?}");
             }
         }
+    }
+
+    #[test]
+    fn search_leaves_the_tasks_of_other_sources() {
+        let now = tokio::time::Instant::now().into_std();
+        let mut queue = Queue::new(PACE);
+        queue.offer(Source::Policy, [("a".to_owned(), 1)].into(), now);
+        queue.offer(Source::Prefix, [("b".to_owned(), 2)].into(), now);
+        queue.offer(Source::Prefix, BTreeMap::new(), now);
+        assert_eq!(queue.start(now), Some(("a".to_owned(), 1)));
+        assert_eq!(queue.start(now), None);
     }
 
     #[test]

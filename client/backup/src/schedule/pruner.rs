@@ -5,24 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::FutureExt as _;
-use tidewater_backup::{
-    self as backup, Access, Catalog, Claim, Error, ErrorKind, Lock, Repository, Selection,
-};
 use tidewater_client::{Cluster, rpc};
-use tidewater_proto::feature_level;
+use tidewater_proto::{feature_level, units::Span};
 use tokio::{
     sync::{RwLock, RwLockReadGuard},
     time::{sleep, timeout},
 };
 
-use super::{policies, settings::Schedule, worker::warn};
-use crate::{
-    commands::backup::policy,
-    failure::{Code, Failure},
-    interrupt::{self, or_interrupted},
-    units::Span,
-};
+use super::{Schedule, policies};
+use crate::{Access, Catalog, Claim, Error, ErrorKind, Lock, Repository, Selection, records};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_hours(1);
 const CLAIM_INTERVAL: Duration = Duration::from_hours(1);
@@ -34,8 +25,10 @@ const RETRY_PERIODS: u32 = 7;
 pub(super) struct Pruner {
     /// Makes this process's backups and prunes wait for each other. The repository's own lock fails instead of waiting.
     turns: RwLock<()>,
-    /// Whether a backup has started since the last prune. A site with only standbys must not write to the repository.
+    /// Whether a backup has started since the last prune.
     has_work: Cell<bool>,
+    /// When this process started its first backup.
+    first_backup: Cell<Option<Instant>>,
     claimed: RefCell<Option<Claimed>>,
     /// When this schedule withdrew claims that appeared to hold its own earlier retention rules.
     withdrawn_at: Cell<Option<Instant>>,
@@ -54,23 +47,28 @@ impl Pruner {
     pub(super) async fn admit_backup(&self) -> RwLockReadGuard<'_, ()> {
         let turn = self.turns.read().await;
         self.has_work.set(true);
+        self.first_backup.set(self.first_backup.get().or(Some(Instant::now())));
         turn
+    }
+
+    pub(super) fn has_admitted_backup(&self) -> bool {
+        self.first_backup.get().is_some()
     }
 
     /// Protects the backups that this schedule keeps from other prunes.
     pub(super) async fn renew_claim(
         &self,
-        schedule: &Schedule,
+        schedule: &Schedule<'_>,
         repository: &Repository,
         id: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let previous = self.claimed.borrow().clone().filter(|own| own.repository_id == id);
         if previous.as_ref().is_some_and(|own| own.at.elapsed() < CLAIM_INTERVAL) {
             return Ok(());
         }
-        let claim = schedule.claim().await?;
+        let claim = claim(schedule).await?;
         claim.renew(repository).await?;
-        fence_older_pruners(&schedule.cluster, repository).await?;
+        fence_older_pruners(schedule.cluster, repository).await?;
         if previous.is_none() && claim.withdraw_former(repository).await? {
             self.withdrawn_at.set(Some(Instant::now()));
         }
@@ -79,20 +77,19 @@ impl Pruner {
         Ok(())
     }
 
-    pub(super) async fn serve(&self, schedule: &Schedule) {
-        let defend = async {
-            while or_interrupted(sleep(schedule.pace.period()).map(Ok)).await.is_ok() {
-                // Log only at debug level, because the backups already report an unavailable repository.
-                if let Err(failure) = or_interrupted(Box::pin(self.restore_claim(schedule))).await {
-                    tracing::debug!("cannot check the schedule's claim: {failure}");
-                }
+    /// Never returns. It bypasses the queue, because another schedule prunes unless the claim is restored in time.
+    pub(super) async fn defend_claim(&self, schedule: &Schedule<'_>) {
+        loop {
+            sleep(schedule.pace.period()).await;
+            // Log only at debug level, because the backups already report an unavailable repository.
+            if let Err(error) = self.restore_claim(schedule).await {
+                tracing::debug!("cannot check the schedule's claim: {error}");
             }
-        };
-        futures::future::join(defend, self.prune_periodically(schedule)).await;
+        }
     }
 
     /// Stores the claim again if another schedule has mistaken it for its own earlier claim, and withdrawn it.
-    async fn restore_claim(&self, schedule: &Schedule) -> Result<(), Failure> {
+    async fn restore_claim(&self, schedule: &Schedule<'_>) -> Result<(), Error> {
         let Some(Claimed { claim, .. }) = self.claimed.borrow().clone() else { return Ok(()) };
         if !claim.is_stored(&*schedule.repository().await?).await? {
             claim.renew(&schedule.own_repository().await?.0).await?;
@@ -100,58 +97,54 @@ impl Pruner {
         Ok(())
     }
 
-    async fn prune_periodically(&self, schedule: &Schedule) {
-        let Schedule { args, pace, .. } = schedule;
-        let has_rules = args.policies || args.keep_last.is_some() || args.keep_within.is_some();
-        let interval = args.prune_every.unwrap_or(pace.every.max(DEFAULT_INTERVAL));
+    /// Prunes if a backup has started since the last prune. Returns the pause until the next attempt.
+    pub(super) async fn run(&self, schedule: &Schedule<'_>) -> Duration {
+        let Schedule { settings, pace, .. } = schedule;
+        let has_rules =
+            settings.policies || settings.keep_last.is_some() || settings.keep_within.is_some();
+        let interval = settings.prune_every.unwrap_or(pace.every.max(DEFAULT_INTERVAL));
         let retry = RETRY_PERIODS * pace.period();
-        let mut delay = retry.min(interval);
-        while has_rules && or_interrupted(sleep(delay).map(Ok)).await.is_ok() {
-            if self.has_work.get() {
-                let result = self.prune(schedule).await;
-                match &result {
-                    Err(failure) if failure.code == Code::Conflict => {
-                        tracing::info!("postponed a prune: {failure}");
-                    }
-                    Err(failure) => warn("prune", failure),
-                    Ok(()) => {}
-                }
-                delay = if result.is_ok() { interval } else { retry };
-            }
+        let waited = self.first_backup.get().map(|at| at.elapsed()).unwrap_or_default();
+        if let Some(remaining) = retry.min(interval).checked_sub(waited) {
+            return remaining;
         }
+        if !has_rules || !self.has_work.get() {
+            return retry.min(interval);
+        }
+        match self.prune(schedule).await {
+            Ok(()) => return interval,
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                tracing::info!("postponed a prune: {error}")
+            }
+            Err(error) => schedule.warn("prune", &error),
+        }
+        retry
     }
 
-    async fn prune(&self, schedule: &Schedule) -> Result<(), Failure> {
-        // A prune must not create a repository in place of a vanished one.
-        let repository = &*if schedule.destination.borrow().is_known() {
-            schedule.own_repository().await?.0
-        } else {
-            schedule.close().await;
-            schedule.repository().await?
-        };
+    async fn prune(&self, schedule: &Schedule<'_>) -> Result<(), Error> {
+        let repository = &*schedule.existing_repository().await?;
         // New backups queue behind this lock request, so give up if a slow backup holds the lock.
         let _turn = timeout(schedule.pace.period(), self.turns.write())
             .await
-            .map_err(|_| Failure::new(Code::Conflict, "a backup is still running"))?;
+            .map_err(|_| Error::new(ErrorKind::Conflict, "a backup is still running"))?;
         let objection_time = RETRY_PERIODS * schedule.pace.period();
         if self.withdrawn_at.get().is_some_and(|at| at.elapsed() < objection_time) {
             let message =
                 "a running schedule may still restore the rules that this one has replaced";
-            return Err(Failure::new(Code::Conflict, message));
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
         // Dropping a prune would withdraw the intent of a deletion that is still in flight.
         let watch = |_| {
-            if interrupt::is_requested() {
+            if schedule.is_stopping() {
                 return Err(Error::new(ErrorKind::Interrupted, "interrupted while pruning"));
             }
             Ok(())
         };
         let work = async |lock: &Lock<'_>| {
+            Box::pin(lock.release_abandoned_pins(schedule.cluster)).await?;
             let catalog = repository.catalog().await?;
-            let removed = or_interrupted(Box::pin(expired(schedule, lock, &catalog))).await?;
-            backup::prune(repository, Some(lock), catalog, removed, &watch)
-                .await
-                .map_err(Failure::from)
+            let removed = schedule.or_stopped(Box::pin(expired(schedule, lock, &catalog))).await?;
+            crate::prune(repository, Some(lock), catalog, removed, &watch).await
         };
         let pruned = Box::pin(Lock::hold(repository, Access::Prune, false, work)).await?;
         self.has_work.set(false);
@@ -169,14 +162,28 @@ impl Pruner {
     }
 }
 
+/// The backups under the prefixes that the schedule keeps.
+async fn claim(schedule: &Schedule<'_>) -> Result<Claim, Error> {
+    let Schedule { cluster, settings, pace, .. } = schedule;
+    Ok(Claim {
+        cluster: records::cluster_id(cluster).await?,
+        prefixes: schedule.backup_prefixes().cloned().collect(),
+        every_ms: pace.every.as_millis() as u64,
+        keep_last: settings.keep_last,
+        keep_within_ms: settings
+            .keep_within
+            .map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
+    })
+}
+
 /// The ids to remove. The policies are read after the catalog, which can take long, so that their latest changes apply.
 async fn expired(
-    schedule: &Schedule,
+    schedule: &Schedule<'_>,
     lock: &Lock<'_>,
     catalog: &Catalog,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<String>, Error> {
     let Selection { mut removed, binding, .. } =
-        schedule.claim().await?.select(lock, catalog).await?;
+        claim(schedule).await?.select(lock, catalog).await?;
     for (other, file) in binding {
         tracing::warn!(
             prefixes = ?other.prefixes,
@@ -185,7 +192,7 @@ async fn expired(
         );
     }
     for policy in policies::served(schedule).await? {
-        removed.extend(policy::retention(&schedule.cluster, &policy).await?.select(catalog));
+        removed.extend(records::retention(schedule.cluster, &policy).await?.select(catalog));
     }
     Ok(removed)
 }
@@ -195,7 +202,7 @@ async fn expired(
 pub(super) async fn fence_older_pruners(
     cluster: &Cluster,
     repository: &Repository,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let status = cluster.status(rpc::StatusRequest::default()).await?;
     if status.feature_level >= feature_level::RELEASE_0_5 {
         repository.fence_older_pruners().await?;

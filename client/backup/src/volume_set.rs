@@ -2,25 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_client::{Cluster, MetaCode, Open, Volume, gateway::GatewayError, rpc};
+use tidewater_client::{Cluster, MetaCode, Open, SnapshotError, Volume, rpc};
 
-use crate::failure::{Code, Failure};
+use crate::{Error, ErrorKind};
 
 /// Distinct volumes, either all without a snapshot or all with the same group snapshot.
-pub(super) struct Sources {
-    pub(super) volumes: Vec<rpc::Volume>,
-    pub(super) snapshots: Vec<rpc::Snapshot>,
+pub struct VolumeSet {
+    pub(crate) volumes: Vec<rpc::Volume>,
+    pub(crate) snapshots: Vec<rpc::Snapshot>,
 }
 
 /// An attached snapshot.
-pub(super) struct Opened {
-    pub(super) volume: rpc::Volume,
-    pub(super) snapshot: rpc::Snapshot,
-    pub(super) device: Volume,
+pub struct Opened {
+    pub(crate) volume: rpc::Volume,
+    pub(crate) snapshot: rpc::Snapshot,
+    /// Reads the snapshot.
+    pub device: Volume,
 }
 
-impl Sources {
-    pub(super) async fn resolve(cluster: &Cluster, labels: &[String]) -> Result<Self, Failure> {
+impl VolumeSet {
+    /// Looks up labels of the form `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub async fn resolve(cluster: &Cluster, labels: &[String]) -> Result<Self, Error> {
         let mut volumes = Vec::<rpc::Volume>::new();
         let mut snapshots = Vec::new();
         let mut instants = BTreeSet::new();
@@ -28,12 +30,12 @@ impl Sources {
             let (volume, snapshot) = resolve(cluster, label).await?;
             if volumes.iter().any(|other| other.id == volume.id) {
                 let message = format!("volume {:?} is named twice", volume.name);
-                return Err(Failure::new(Code::Usage, message));
+                return Err(Error::new(ErrorKind::Invalid, message));
             }
             instants.insert(snapshot.as_ref().map(|snapshot| snapshot.id));
             if instants.len() > 1 {
                 let message = format!("{:?} and {label:?} are not of the same instant", labels[0]);
-                return Err(Failure::new(Code::Usage, message).hint(
+                return Err(Error::new(ErrorKind::Invalid, message).hint(
                     "name only volumes, or only snapshots that one `tidewater snapshot create` took together",
                 ));
             }
@@ -45,13 +47,13 @@ impl Sources {
 
     /// Runs `work` on the snapshots, in the order of the arguments. Volumes get a temporary one, named after `task`.
     /// `reader` has the key, or asks for ciphertext.
-    pub(super) async fn read<T>(
+    pub async fn read<T, E: From<Error>>(
         &self,
         cluster: &Cluster,
         task: &str,
         reader: Open,
-        work: impl AsyncFnOnce(&[Opened]) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl AsyncFnOnce(&[Opened]) -> Result<T, E>,
+    ) -> Result<T, E> {
         let mut temporary = Vec::new();
         let mut held = Vec::new();
         if self.snapshots.is_empty() {
@@ -62,9 +64,9 @@ impl Sources {
             };
             match cluster.create_temporary_snapshot(request).await {
                 Err(error) if error.code == MetaCode::Conflict => {
-                    held = self.held_backups(cluster).await.ok_or(error)?;
+                    held = self.held_backups(cluster).await.ok_or_else(|| Error::from(error))?;
                 }
-                created => temporary = created?.snapshots,
+                created => temporary = created.map_err(Error::from)?.snapshots,
             }
         }
         let mut opened = Vec::new();
@@ -74,12 +76,12 @@ impl Sources {
                 let mut snapshots = self.snapshots.iter().chain(&temporary).chain(&held);
                 let snapshot = snapshots.find(|s| s.volume_id == volume.id).ok_or_else(|| {
                     let message = format!("volume {:?} was replaced meanwhile", volume.name);
-                    Failure::new(Code::Conflict, message)
+                    Error::new(ErrorKind::Conflict, message)
                 })?;
                 let options = reader.clone().snapshot(&snapshot.name).tool("tidewater", task);
                 let options = options.expiring().needing_all_segments().ignoring_limits();
-                let device =
-                    cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
+                let device = cluster.volume(&volume.name).open(options).await;
+                let device = device.map_err(|error| Error::from(SnapshotError::Open(error)))?;
                 opened.push(Opened { volume: volume.clone(), snapshot: snapshot.clone(), device });
             }
             work(&opened).await
@@ -119,7 +121,7 @@ impl Sources {
 async fn resolve(
     cluster: &Cluster,
     source: &str,
-) -> Result<(rpc::Volume, Option<rpc::Snapshot>), Failure> {
+) -> Result<(rpc::Volume, Option<rpc::Snapshot>), Error> {
     let get = |name: &str| cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() });
     match (get(source).await, source.rsplit_once('@')) {
         (Err(error), Some((volume, name))) if error.code == MetaCode::NotFound => {
