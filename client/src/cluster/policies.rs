@@ -12,6 +12,8 @@ super::service_calls! {
     delete_policy(DeletePolicyRequest) -> Empty;
     /// Lists all policies, or those that cover a volume.
     list_policies(ListPoliciesRequest) -> ListPoliciesReply;
+    /// Returns a value that changes whenever a policy or a list of its volumes may have changed.
+    get_policy_version(Empty) -> PolicyVersion;
     /// Returns one page of the volumes that a policy covers.
     list_policy_volumes(ListPolicyVolumesRequest) -> ListPolicyVolumesReply;
     /// Puts a volume under a policy whatever its name is, or removes that assignment.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::snapshot::{Snapshotter, create};
 use crate::{
-    consensus::Consensus,
+    consensus::{Consensus, Failure},
     diagnosis::{Finding, Warnings},
     fleet::Millis,
     schedule::protection::{
@@ -28,15 +28,24 @@ const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Volumes or groups that are worked on at a time.
 const CONCURRENT_MAX: usize = 32;
-/// Backoff after a snapshot failed midway. It is long because each attempt pauses the volume's writes.
-const CUT_BACKOFF: Millis = 60_000;
-/// Backoff after a failure that did not pause writes.
-const REFUSAL_BACKOFF: Millis = 2_000;
+const BACKOFF_MIN: Millis = 2_000;
+/// The backoff doubles up to this while snapshots fail midway, because each attempt pauses the volume's writes.
+const BACKOFF_MAX: Millis = 60_000;
 
 /// The latest run of a schedule, which failed.
 struct Failed {
     message: String,
     retry_at: Millis,
+    /// The backoff if the next attempt fails midway.
+    next_backoff: Millis,
+}
+
+/// Why a run failed.
+struct RunError {
+    message: String,
+    /// Whether the primaries failed the snapshot. An error of the meta nodes, such as a lost quorum, says nothing about the next
+    /// attempt.
+    is_midway: bool,
 }
 
 #[derive(Default)]
@@ -62,6 +71,7 @@ impl Queue {
         warnings.set(Finding::PolicyMissed, lapses.snapshots);
         warnings.set(Finding::PolicyBackupOverdue, lapses.backups);
         warnings.set(Finding::PolicyVolumeMissing, lapses.missing_volumes);
+        warnings.set(Finding::SnapshotLimitReached, lapses.crowded_volumes);
         warnings
             .set(Finding::SnapshotRetentionBlocked, self.readers.overdue(state, &plan.read, now));
 
@@ -91,12 +101,14 @@ impl Queue {
         Some(run)
     }
 
-    fn finish(&mut self, key: RunKey, result: Result<(), Failed>) {
+    fn finish(&mut self, key: RunKey, result: Result<(), RunError>, now: Millis) {
         self.running.remove(&key);
-        match result {
-            Ok(()) => self.failed.remove(&key),
-            Err(failed) => self.failed.insert(key, failed),
-        };
+        let earlier = self.failed.remove(&key).map(|failed| failed.next_backoff);
+        if let Err(RunError { message, is_midway }) = result {
+            let backoff = earlier.filter(|_| is_midway).unwrap_or(BACKOFF_MIN);
+            let next_backoff = (2 * backoff).min(BACKOFF_MAX);
+            self.failed.insert(key, Failed { message, retry_at: now + backoff, next_backoff });
+        }
     }
 }
 
@@ -113,7 +125,7 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter:
                 queue.refresh(consensus, warnings);
                 next_plan = Instant::now() + (PAUSE_FACTOR * started.elapsed()).clamp(TICK, PAUSE_MAX);
             }
-            Some((key, result)) = running.next() => queue.finish(key, result),
+            Some((key, result)) = running.next() => queue.finish(key, result, consensus.now()),
         }
         while let Some(run) = queue.start() {
             running.push(async move { (run.key, run_one(consensus, snapshotter, run).await) });
@@ -122,14 +134,18 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter:
 }
 
 /// Deletes the expired snapshots and creates the next. A failed deletion does not prevent the snapshot.
-async fn run_one(consensus: &Consensus, snapshotter: &Snapshotter, run: Run) -> Result<(), Failed> {
+async fn run_one(
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
+    run: Run,
+) -> Result<(), RunError> {
     let Run { label, deletions, create: begin, .. } = run;
-    let failed = |message, backoff| Failed { message, retry_at: consensus.now() + backoff };
+    let failed = |message| RunError { message, is_midway: false };
     let mut deleted = Ok(());
     for deletion in deletions {
         if let Err(error) = consensus.propose(deletion).await {
             let message = format!("{label} cannot delete an expired snapshot: {error}");
-            deleted = Err(failed(message, REFUSAL_BACKOFF));
+            deleted = Err(failed(message));
             break;
         }
     }
@@ -141,12 +157,34 @@ async fn run_one(consensus: &Consensus, snapshotter: &Snapshotter, run: Run) -> 
                  take some out of it, such as {newest:?}",
                 begin.volumes.len()
             );
-            return Err(failed(message, REFUSAL_BACKOFF));
+            return Err(failed(message));
         }
         let checked = check_begin(&consensus.view().state, &begin);
-        checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;
+        checked.map_err(|error| failed(format!("{what}: {error}")))?;
         let created = create(consensus, snapshotter, begin).await;
-        created.map_err(|error| failed(format!("{what}: {error}"), CUT_BACKOFF))?;
+        created.map_err(|error| RunError {
+            message: format!("{what}: {error}"),
+            is_midway: matches!(error, Failure::Rejected(_)),
+        })?;
     }
     deleted
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::ids::VolumeId;
+
+    use super::*;
+
+    #[test]
+    fn only_repeated_failures_of_the_primaries_lengthen_the_backoff() {
+        let key = (1, VolumeId(1));
+        let mut queue = Queue::default();
+        let mut backoff = |is_midway| {
+            queue.finish(key, Err(RunError { message: String::new(), is_midway }), 0);
+            queue.failed[&key].retry_at / 1_000
+        };
+        assert_eq!([true; 7].map(&mut backoff), [2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!([false; 3].map(&mut backoff), [2, 2, 2]);
+    }
 }

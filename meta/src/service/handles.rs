@@ -10,7 +10,7 @@ use super::{
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
-    diagnosis::Warnings,
+    diagnosis::{Warnings, backup_failures::BackupFailures},
     issuer::Issuing,
     leader::{
         absence::AbsenceLeases,
@@ -20,6 +20,7 @@ use crate::{
         jobs::Jobs,
         snapshot::Snapshotter,
         tiering::Tiering,
+        webhooks::Deliveries,
     },
     predictor::Predictor,
     reports::{Clients, Fleet},
@@ -32,6 +33,7 @@ pub(crate) struct Handles {
     pub(crate) clients: Arc<Clients>,
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) warnings: Arc<Warnings>,
+    pub(crate) backup_failures: Arc<BackupFailures>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) issuing: Arc<Issuing>,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -44,6 +46,7 @@ pub(crate) struct Handles {
     pub(crate) jobs: Jobs,
     pub(crate) probed: Arc<Probed>,
     pub(crate) reviewer: Arc<Reviewer>,
+    pub(crate) deliveries: Deliveries,
     pub(super) console: Arc<Console>,
     pub(super) links: Links,
     pub(super) shares: ShareCache,
@@ -64,6 +67,7 @@ impl Handles {
         let telemetry = Arc::new(telemetry);
         let fleet = Arc::new(Fleet::new(config.server_dead_after_ms, consensus.now()));
         let (warnings, predictor, coding, probed) = Default::default();
+        let backup_failures = Arc::default();
         let jobs = Jobs::new(
             Arc::clone(&consensus),
             Arc::clone(&fleet),
@@ -76,6 +80,7 @@ impl Handles {
             clients: Arc::clone(&clients),
             telemetry: Arc::clone(&telemetry),
             warnings: Arc::clone(&warnings),
+            backup_failures: Arc::clone(&backup_failures),
             probed: Arc::clone(&probed),
             prefers_redundancy: config.prefer_redundancy,
         });
@@ -93,6 +98,7 @@ impl Handles {
             clients,
             fleet,
             warnings,
+            backup_failures,
             consensus,
             telemetry,
             predictor,
@@ -104,6 +110,7 @@ impl Handles {
             jobs,
             probed,
             reviewer,
+            deliveries: Deliveries::default(),
             console,
             links: Links::default(),
             shares: ShareCache::default(),

@@ -11,8 +11,9 @@ use tidewater_proto::{
 use super::{access, snapshot::describe_contents, wire::find_volume};
 use crate::{
     consensus::{Consensus, Reply},
+    diagnosis::backup_failures::BackupFailures,
     schedule::protection::{
-        groups,
+        groups, limit,
         retention::{Cuts, Expired},
     },
     state::{
@@ -89,7 +90,16 @@ fn preview(
     let current = state.policy_named(name).ok();
     let id = current.map_or(0, |policy| policy.id);
     let proposed = PolicyRow { id, name: name.to_owned(), revision, settings, timed_ms: wall_ms };
-    let groups = groups::of(state, &proposed, &state.covered(&proposed));
+    let covered = state.covered(&proposed);
+    for &volume in &covered {
+        limit::check(
+            state,
+            volume,
+            Some(name),
+            proposed.settings.keep.unwrap_or_default().total(),
+        )?;
+    }
+    let groups = groups::of(state, &proposed, &covered);
     if let Some(group) = groups.iter().find(|group| group.len() > GROUP_MAX) {
         return Err(Rejected::invalid(format!(
             "the group of volume {:?} has {} volumes, but at most {GROUP_MAX} can be cut at one instant",
@@ -187,16 +197,22 @@ pub(super) async fn list_policy_volumes(
     consensus.linearized().await?;
     let state = &consensus.view().state;
     let policy = state.policy_named(&request.policy)?;
-    let mut ids = Vec::from_iter(visible(state, policy));
-    ids.retain(|&id| state.volume_name(id) > request.after.as_str());
-    ids.sort_by_cached_key(|&id| state.volume_name(id));
-    let cuts = Cuts::of_policy(state, policy.id);
-    let page = ids.iter().take(PAGE_VOLUMES).map(|&id| describe_volume(state, policy, &cuts, id));
-    Ok(rpc::ListPolicyVolumesReply {
-        policy_id: policy.id,
-        volumes: page.collect(),
-        more: ids.len() > PAGE_VOLUMES,
-    })
+    let program = access::program();
+    let is_visible = |name: &str| program.as_ref().is_none_or(|own| own.may_use(name));
+    let mut ids = state.covered_after(policy, &request.after, PAGE_VOLUMES + 1, is_visible);
+    let more = ids.len() > PAGE_VOLUMES;
+    ids.truncate(PAGE_VOLUMES);
+    let cuts = Cuts::around(state, policy, &ids);
+    let volumes = ids.iter().map(|&id| describe_volume(state, policy, &cuts, id)).collect();
+    Ok(rpc::ListPolicyVolumesReply { policy_id: policy.id, volumes, more })
+}
+
+pub(super) async fn get_policy_version(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::PolicyVersion> {
+    consensus.linearized().await?;
+    Ok(rpc::PolicyVersion { hash: consensus.view().state.protection_hash() })
 }
 
 pub(super) async fn assign_policy(
@@ -208,6 +224,7 @@ pub(super) async fn assign_policy(
 
 pub(super) async fn record_policy_backup(
     consensus: &Consensus,
+    failures: &BackupFailures,
     request: rpc::RecordPolicyBackupRequest,
 ) -> Reply<rpc::Empty> {
     let rpc::RecordPolicyBackupRequest {
@@ -218,6 +235,7 @@ pub(super) async fn record_policy_backup(
         snapshot_ms,
         location,
     } = request;
+    failures.clear(VolumeId(volume), &location);
     let backup = LastBackup { id: backup, snapshot_id, snapshot_ms, finished_ms: 0 };
     run(
         consensus,

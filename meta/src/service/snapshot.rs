@@ -1,18 +1,20 @@
 //! The `Snapshots` gRPC service.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tidewater_proto::{
     ids::{SessionId, VolumeId},
     rpc::{self, snapshots_server},
 };
 
-use super::{access, run_to_completion, unary_service, wire::find_volume};
+use super::{access, jobs, run_to_completion, unary_service, wire::find_volume};
 use crate::{
     consensus::{Consensus, Reply},
     leader::snapshot::{self, Snapshotter},
+    schedule::protection::limit,
     state::{
         ClusterState,
+        apply::snapshot::{GROUP_MAX, group},
         command::Command,
         outcome::Rejected,
         precondition::Precondition,
@@ -25,6 +27,10 @@ unary_service! {
     create_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
     list_snapshots(consensus; ListSnapshotsRequest) -> ListSnapshotsReply;
     get_snapshot(consensus; SnapshotRequest) -> Snapshot;
+    list_snapshot_group(consensus; SnapshotRequest) -> ListSnapshotsReply;
+    clone_snapshot_group(consensus; CloneGroupRequest) -> Empty;
+    lock_group_rollback(consensus, snapshotter; GroupRollbackRequest) -> Empty;
+    finish_group_rollback(consensus; GroupRollbackRequest) -> Empty;
     delete_snapshot(consensus; DeleteSnapshotRequest) -> Empty;
     finish_rollback(consensus; AttachmentRequest) -> Empty;
     finish_flatten(consensus; AttachmentRequest) -> Empty;
@@ -129,6 +135,59 @@ async fn get_snapshot(
     Ok(describe(state, key).ok_or(Rejected::UnknownVolumeId { id: key.volume })?)
 }
 
+async fn list_snapshot_group(
+    consensus: &Consensus,
+    request: rpc::SnapshotRequest,
+) -> Reply<rpc::ListSnapshotsReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
+    let (key, _) = state.snapshot_named(&request.volume, &request.name)?;
+    let described = group::members(state, key)?.into_iter().map(|key| describe(state, key));
+    let snapshots = described.collect::<Option<_>>().ok_or_else(|| {
+        Rejected::conflict("the certificate must grant every volume of the snapshot's group")
+    })?;
+    Ok(rpc::ListSnapshotsReply { snapshots, freeing_segments: 0 })
+}
+
+fn check_group_size(volumes: usize) -> Result<(), Rejected> {
+    let invalid = || Rejected::invalid(format!("a group has 1 to {GROUP_MAX} volumes"));
+    (1..=GROUP_MAX).contains(&volumes).then_some(()).ok_or_else(invalid)
+}
+
+async fn clone_snapshot_group(
+    consensus: &Consensus,
+    rpc::CloneGroupRequest { snapshot_id: id, names }: rpc::CloneGroupRequest,
+) -> Reply<rpc::Empty> {
+    check_group_size(names.len())?;
+    let keyed = |(volume, name)| (SnapshotKey { volume: VolumeId(volume), id }, name);
+    let mut clones: Vec<_> = names.into_iter().map(keyed).collect();
+    clones.sort();
+    run(consensus, Op::CloneGroup(clones)).await
+}
+
+fn sessions_of(request: rpc::GroupRollbackRequest) -> Result<Vec<SessionId>, Rejected> {
+    let sessions: BTreeSet<_> = request.sessions.into_iter().map(SessionId).collect();
+    check_group_size(sessions.len())?;
+    Ok(sessions.into_iter().collect())
+}
+
+async fn lock_group_rollback(
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
+    request: rpc::GroupRollbackRequest,
+) -> Reply<rpc::Empty> {
+    let sessions = sessions_of(request)?;
+    let command = Command::Snapshot(Op::LockGroupRollback(sessions.clone()));
+    jobs::lock(consensus, snapshotter, sessions, command).await
+}
+
+async fn finish_group_rollback(
+    consensus: &Consensus,
+    request: rpc::GroupRollbackRequest,
+) -> Reply<rpc::Empty> {
+    run(consensus, Op::FinishGroupRollback(sessions_of(request)?)).await
+}
+
 async fn delete_snapshot(
     consensus: &Consensus,
     request: rpc::DeleteSnapshotRequest,
@@ -164,6 +223,11 @@ async fn set_snapshot_schedule(
     rpc::SnapshotSchedule { volume, every_ms, keep, volume_id }: rpc::SnapshotSchedule,
 ) -> Reply<rpc::Empty> {
     let schedule = (every_ms != 0).then_some(Schedule { every_ms, keep });
+    if schedule.is_some() {
+        consensus.linearized().await?;
+        let state = &consensus.view().state;
+        limit::check(state, find_volume(state, &volume)?.id, None, keep.into())?;
+    }
     let preconditions = [Precondition::volume(&volume, volume_id)];
     let command = Command::Snapshot(Op::SetSchedule { volume, schedule });
     consensus.execute(consensus.guard(preconditions, command).await?).await

@@ -178,6 +178,53 @@ impl ClusterState {
         covered
     }
 
+    /// The first `limit` covered volumes by name after `after`. Does not scan the other volumes under the policy's prefixes.
+    pub(crate) fn covered_after(
+        &self,
+        policy: &PolicyRow,
+        after: &str,
+        limit: usize,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Vec<VolumeId> {
+        let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;
+        let is_listed = |&(name, id): &(&str, VolumeId)| {
+            name > after && is_visible(name) && self.covers_as(policy, id, name)
+        };
+        let mut page = BTreeMap::new();
+        for prefix in prefixes.iter().chain(groups) {
+            let names = self.index.names.range(prefix.as_str().max(after).to_owned()..);
+            let under = names
+                .map(|(name, &id)| (name.as_str(), id))
+                .take_while(|(name, _)| name.starts_with(prefix));
+            page.extend(under.filter(is_listed).take(limit));
+        }
+        let named = volumes.iter().filter_map(|name| self.index.names.get(name));
+        let assigned =
+            self.policies.protection.assigned.iter().filter(|(_, name)| **name == policy.name);
+        let supervised = self.failover.programs.values().flat_map(|program| &program.volumes);
+        let others = named.chain(assigned.map(|(id, _)| id)).chain(supervised);
+        let mut others: Vec<_> = others
+            .map(|&id| (self.volume_name(id), id))
+            .filter(|&(name, _)| name > after)
+            .collect();
+        others.sort_unstable();
+        others.dedup();
+        page.extend(others.into_iter().filter(is_listed).take(limit));
+        page.into_values().take(limit).collect()
+    }
+
+    /// Changes with every table on which the lists of policies and their volumes depend.
+    pub(crate) fn protection_hash(&self) -> u64 {
+        let Tables { rows, assigned, records } = &self.policies.protection;
+        rows.hash()
+            ^ assigned.hash()
+            ^ records.hash()
+            ^ self.volumes.hash()
+            ^ self.snapshots.rows.hash()
+            ^ self.failover.programs.hash()
+            ^ self.policies.standbys.rows.hash()
+    }
+
     pub(crate) fn volumes_under(&self, prefix: &str) -> impl Iterator<Item = VolumeId> {
         let from_prefix = self.index.names.range(prefix.to_owned()..);
         from_prefix.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, &id)| id)

@@ -110,7 +110,14 @@ fn group_is_consistent_across_leaders_and_health_reports_an_outage() {
     let volumes = ["db/log", "db/data"]
         .map(|name| Writer::create(&cluster, name, BLOCK, Durability::Flush).volume);
     ok(&cluster, "policy create yearly --volume db/log --every 365d");
-    ok(&cluster, "policy create often --group db/ --every 1s --keep-last 250");
+    refused(
+        &cluster,
+        "policy create often --group db/ --every 1s --keep-last 250",
+        4,
+        "room for 212",
+    );
+    refused(&cluster, "snapshot schedule set db/log --every 1h --keep 250", 4, "room for 212");
+    ok(&cluster, "policy create often --group db/ --every 1s --keep-last 212");
     let yearly = await_snapshot(&mut cluster, "db/log", "yearly", &Value::Null);
 
     // Each number goes to the log first, so a consistent cut has the data at the same number or one behind.

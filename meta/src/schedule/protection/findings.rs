@@ -1,14 +1,14 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds missed snapshots, late backups, and expired snapshots that readers keep from being deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::VolumeId,
     protection::{Timetable, readable_time},
 };
 
-use super::{TOLERANCE_MS, missed_since};
+use super::{TOLERANCE_MS, limit, missed_since};
 use crate::{
     fleet::Millis,
     state::{ClusterState, protection::PolicyRow, snapshot::SnapshotKey},
@@ -28,14 +28,17 @@ pub(crate) struct Lapses {
     pub(crate) snapshots: Vec<Problem>,
     pub(crate) backups: Vec<Problem>,
     pub(crate) missing_volumes: Vec<Problem>,
+    pub(crate) crowded_volumes: Vec<Problem>,
 }
 
 pub(crate) fn lapses(state: &ClusterState, wall_ms: u64) -> Lapses {
     let mut lapses = Lapses::default();
+    let mut scheduled: BTreeSet<_> = state.snapshots.schedules.keys().copied().collect();
     for policy in state.policies.protection.rows.values() {
         let timetable = Timetable::of(&policy.settings);
         lapses.missing_volumes.extend(missing_volumes(state, policy));
         for volume in state.covered(policy) {
+            scheduled.insert(volume);
             let problem = |text| {
                 (state.volume_name(volume).to_owned(), format!("policy {:?} {text}", policy.name))
             };
@@ -52,6 +55,11 @@ pub(crate) fn lapses(state: &ClusterState, wall_ms: u64) -> Lapses {
             }
         }
     }
+    let crowded = |id| {
+        let volume = state.volumes.get(&id).filter(|row| row.trashed.is_none())?;
+        Some((volume.name.clone(), limit::crowding(state, id)?))
+    };
+    lapses.crowded_volumes = scheduled.into_iter().filter_map(crowded).collect();
     lapses
 }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod findings;
 pub(crate) mod groups;
+pub(crate) mod limit;
 pub(crate) mod retention;
 #[cfg(test)]
 mod tests;
@@ -72,6 +73,7 @@ pub(crate) fn plan(state: &ClusterState, wall_ms: u64) -> ProtectionPlan {
             planner.add_policy(policy, &timetable);
         }
     }
+    limit::make_room(state, &mut planner.plan.runs);
     planner.plan.runs.retain(|run| run.create.is_some() || !run.deletions.is_empty());
     planner.plan
 }
@@ -93,6 +95,24 @@ fn missed_since(
     is_missed.then_some(due_ms)
 }
 
+/// The command that deletes a cut of `policy`, or else a snapshot of a volume's own schedule.
+fn deletion(state: &ClusterState, policy: Option<&PolicyRow>, cut: &Expired) -> Option<Command> {
+    if let Some(policy) = policy {
+        return Some(Command::Protection(protection::Op::Expire {
+            policy: policy.name.clone(),
+            revision: policy.revision,
+            cut: cut.id,
+            volumes: cut.volumes.clone(),
+        }));
+    }
+    let key = cut.keys().next()?;
+    Some(Command::Snapshot(snapshot::Op::Delete {
+        volume: state.volume_name(key.volume).to_owned(),
+        name: state.snapshots.rows.get(&key)?.name.clone(),
+        actor: "schedule".to_owned(),
+    }))
+}
+
 struct Planner<'a> {
     state: &'a ClusterState,
     wall_ms: u64,
@@ -103,25 +123,14 @@ struct Planner<'a> {
 impl Planner<'_> {
     fn add_schedule(&mut self, id: VolumeId, Schedule { every_ms, keep }: Schedule) {
         let Self { state, wall_ms, .. } = *self;
-        let Some(volume) = state.volumes.get(&id).filter(|row| row.trashed.is_none()) else {
+        if state.volumes.get(&id).is_none_or(|row| row.trashed.is_some()) {
             return;
-        };
+        }
         let rules = KeepRules { last: keep, ..KeepRules::default() };
         let expired =
             Cuts::of_schedule(state, id).expired(&[id].into(), rules, &Zone::UTC, &self.needed);
-        let mut deletions = Vec::new();
-        for cut in self.unread(expired, every_ms) {
-            let Some(row) = state.snapshots.rows.get(&SnapshotKey { volume: id, id: cut.id })
-            else {
-                continue;
-            };
-            let delete = snapshot::Op::Delete {
-                volume: volume.name.clone(),
-                name: row.name.clone(),
-                actor: "schedule".to_owned(),
-            };
-            deletions.push(Command::Snapshot(delete));
-        }
+        let expired = self.unread(expired, every_ms);
+        let deletions = expired.iter().filter_map(|cut| deletion(state, None, cut)).collect();
         let newest = state.scheduled_snapshots(0, id).last();
         let is_due = newest.is_none_or(|(_, row)| row.created_ms.abs_diff(wall_ms) >= every_ms);
         let create = is_due.then(|| self.begin(&[id], &format!("auto-{}", wall_ms / 1_000), None));
@@ -147,15 +156,12 @@ impl Planner<'_> {
             &self.needed,
         );
         let mut deletions = BTreeMap::<VolumeId, Vec<Command>>::new();
-        for Expired { id, volumes } in self.unread(expired, slot.end - slot.start) {
-            let commands = deletions.entry(volumes[0]).or_default();
-            let expire = protection::Op::Expire {
-                policy: policy.name.clone(),
-                revision: policy.revision,
-                cut: id,
-                volumes,
-            };
-            commands.push(Command::Protection(expire));
+        for cut in self.unread(expired, slot.end - slot.start) {
+            deletions.entry(cut.volumes[0]).or_default().extend(deletion(
+                state,
+                Some(policy),
+                &cut,
+            ));
         }
         let name = format!("auto-{}-{}", policy.name, compact_time(wall_ms));
         for volumes in groups::of(state, policy, &covered) {
@@ -196,7 +202,7 @@ impl Planner<'_> {
             && volumes.iter().all(is_member)
     }
 
-    /// Returns `None` while a snapshot would catch a standby in an update, or would make a flatten fail.
+    /// Returns `None` while a snapshot would catch a standby in an update or a volume in a live restore, or would make a flatten fail.
     fn begin(&self, volumes: &[VolumeId], stem: &str, policy: Option<Box<Mark>>) -> Option<Begin> {
         let state = self.state;
         let is_flattening = |id| {
@@ -205,7 +211,8 @@ impl Planner<'_> {
                     && job.session.is_some_and(|session| state.attachments.contains(&session))
             })
         };
-        if volumes.iter().any(|id| state.is_dirty_standby(*id) || is_flattening(id)) {
+        let must_wait = |id| state.is_dirty_standby(id) || state.jobs.live.contains(&id);
+        if volumes.iter().any(|id| must_wait(*id) || is_flattening(id)) {
             return None;
         }
         // The name is taken if a group has just gained a volume, or if the clock went back.

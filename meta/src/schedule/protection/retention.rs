@@ -12,6 +12,7 @@ use tidewater_proto::{
 use super::TOLERANCE_MS;
 use crate::state::{
     ClusterState,
+    protection::PolicyRow,
     snapshot::{SnapshotKey, SnapshotRow},
 };
 
@@ -59,6 +60,40 @@ impl<'a> Cuts<'a> {
         let records = state.policies.protection.records.iter();
         let own = records.filter(|(_, records)| records.contains_key(&policy));
         Self::collect(state, policy, own.map(|(&volume, _)| volume))
+    }
+
+    /// Enough cuts to find the newest [intact](Self::intact) snapshot of each of `volumes`. Reads only those volumes and their
+    /// groups, unless a group's newest cut is damaged or has lost a member.
+    pub(crate) fn around(
+        state: &'a ClusterState,
+        policy: &PolicyRow,
+        volumes: &[VolumeId],
+    ) -> Self {
+        let mut members: BTreeSet<_> = volumes.iter().copied().collect();
+        let mut is_growing = true;
+        // Prefixes and programs that share a volume form one group.
+        while is_growing {
+            let before = members.len();
+            for prefix in &policy.settings.groups {
+                if state.volumes_under(prefix).any(|id| members.contains(&id)) {
+                    members.extend(state.volumes_under(prefix));
+                }
+            }
+            for program in state.failover.programs.values() {
+                if program.volumes.iter().any(|id| members.contains(id)) {
+                    members.extend(&program.volumes);
+                }
+            }
+            is_growing = members.len() > before;
+        }
+        let near = Self::collect(state, policy.id, members.into_iter());
+        let is_decided = |&volume: &VolumeId| {
+            let newest = near.intact(volume).last().map_or(0, |(key, _)| key.id);
+            let mut later =
+                state.scheduled_snapshots(policy.id, volume).filter(|(key, _)| key.id > newest);
+            later.all(|(_, row)| !row.is_complete())
+        };
+        if volumes.iter().all(is_decided) { near } else { Self::of_policy(state, policy.id) }
     }
 
     fn collect(

@@ -155,6 +155,90 @@ fn clock_that_steps_and_returns_expires_no_snapshot_early() {
 }
 
 #[test]
+fn rules_of_one_volume_must_fit_its_limit_together() {
+    let mut site = Site::new(&["db", "web"]);
+    site.set("first", hourly("db", 150));
+    let check = |site: &Site, volume, changed, wanted| {
+        let state = &site.world.state;
+        limit::check(state, state.volume_named(volume).unwrap().id, changed, wanted)
+    };
+    let refusal = check(&site, "db", Some("second"), 101).unwrap_err().to_string();
+    assert!(
+        refusal.contains("room for 100 ") && refusal.contains("\"first\" keeps 150"),
+        "{refusal}"
+    );
+    assert!(check(&site, "db", None, 101).is_err());
+    assert!(check(&site, "db", Some("second"), 100).is_ok());
+    assert!(check(&site, "db", Some("first"), 250).is_ok());
+    assert!(check(&site, "web", Some("second"), 250).is_ok());
+    site.set("second", hourly("db", 150));
+    assert!(check(&site, "db", Some("second"), 140).is_ok(), "a step toward the limit");
+}
+
+#[test]
+fn volume_at_its_limit_keeps_getting_snapshots_and_keeps_its_oldest() {
+    let mut site = Site::new(&["db"]);
+    site.set("first", hourly("db", 200));
+    site.set("second", PolicySettings { every_ms: 2 * HOUR, ..hourly("db", 200) });
+    site.round();
+    let oldest = ["first", "second"].map(|name| site.cuts("db", name)[0]);
+    for _ in 0..190 {
+        site.now_ms += HOUR;
+        // As the leader does: a run deletes and then creates, and a refused run is planned again.
+        for _ in 0..3 {
+            for run in plan(&site.world.state, site.now_ms).runs {
+                for deletion in run.deletions {
+                    site.run(deletion).unwrap();
+                }
+                let begin =
+                    run.create.map(|begin| snapshot::Op::Begin(Begin { hold_ms: 1, ..begin }));
+                if begin.is_some_and(|begin| site.run(Command::Snapshot(begin)).is_ok()) {
+                    site.run(Command::Snapshot(snapshot::Op::Finish { id: site.world.revision }))
+                        .unwrap();
+                }
+            }
+        }
+        assert!(plan(&site.world.state, site.now_ms).runs.is_empty());
+    }
+    assert_eq!(site.cuts("db", "auto").len(), 255, "a backup's snapshot has room");
+    assert_eq!(["first", "second"].map(|name| site.cuts("db", name)[0]), oldest);
+    assert_eq!(site.cuts("db", "second").len(), 96, "the denser snapshots go first");
+    assert_eq!(lapses(&site.world.state, site.now_ms).crowded_volumes.len(), 1);
+}
+
+#[test]
+fn pages_list_every_covered_volume_once_with_its_newest_intact_cut() {
+    let mut site = Site::new(&["a", "db/1", "db/2", "db/3", "m", "web/1", "web/2", "x", "z"]);
+    let volumes = vec!["a".into(), "web/1".into(), "z".into()];
+    site.set("p", PolicySettings { volumes, groups: vec!["db/".into()], ..hourly("web", 5) });
+    site.run(Command::Protection(Op::Assign { volume: "m".into(), policy: Some("p".into()) }))
+        .unwrap();
+    site.run_for(2);
+    // The newest cut of the group now has a member outside it.
+    site.run(Command::RenameVolume { name: "db/3".into(), to: "left".into() }).unwrap();
+    let state = &site.world.state;
+    let policy = state.policy_named("p").unwrap();
+    let all = Cuts::of_policy(state, policy.id);
+    for limit in 1..5 {
+        let mut names = Vec::<&str>::new();
+        loop {
+            let page = state
+                .covered_after(policy, names.last().unwrap_or(&""), limit, |name| name != "web/2");
+            if page.is_empty() {
+                break;
+            }
+            let near = Cuts::around(state, policy, &page);
+            for id in page {
+                let newest = |cuts: &Cuts<'_>| cuts.intact(id).last().unwrap().0;
+                assert_eq!(newest(&near), newest(&all));
+                names.push(state.volume_name(id));
+            }
+        }
+        assert_eq!(names, ["a", "db/1", "db/2", "m", "web/1", "z"]);
+    }
+}
+
+#[test]
 fn recreated_policy_leaves_the_snapshots_of_its_namesake() {
     let mut site = Site::new(&["db"]);
     site.set("p", hourly("db", 3));
@@ -209,9 +293,7 @@ fn program_and_group_that_overlap_share_their_cuts() {
     let mut site = Site::new(&["data", "wal", "wal-archive", "web"]);
     let definition = failover::Definition {
         volumes: vec!["data".into(), "wal".into()],
-        tcp_ports: Vec::new(),
-        udp_ports: Vec::new(),
-        policy: failover::FailoverPolicy::default(),
+        ..failover::Definition::default()
     };
     site.run(Command::Failover(failover::Op::Define { name: "pg".into(), definition })).unwrap();
     site.set("p", PolicySettings { groups: vec!["wal".into()], ..hourly("web", 2) });
