@@ -100,8 +100,23 @@ impl Catalog {
     }
 
     /// Chooses the newest backup among the volumes called `name`, if their backups can be ordered.
-    pub(crate) fn resolve(&self, name: &str) -> Result<Option<Found>, Error> {
-        let candidates = self.named(name);
+    ///
+    /// Ignores other clusters if `cluster` has the latest snapshot under the name. Clocks alone do not order clusters, and the
+    /// cluster alone would choose outdated data after a failover.
+    pub(crate) fn resolve(
+        &self,
+        name: &str,
+        cluster: Option<&str>,
+    ) -> Result<Option<Found>, Error> {
+        let mut candidates = self.named(name);
+        let is_own = |backup: &&Backup| Some(backup.manifest.source.cluster.as_str()) == cluster;
+        if candidates
+            .iter()
+            .max_by_key(|backup| backup.manifest.source.snapshot_ms)
+            .is_some_and(is_own)
+        {
+            candidates.retain(is_own);
+        }
         let Some(&newest) = candidates.last() else { return Ok(None) };
         let is_comparable = |other: &&Backup| {
             let a = &other.manifest;
@@ -121,6 +136,21 @@ impl Catalog {
         let others = self.ever_named(name).into_iter().filter(|other| other.id != newest.id);
         Ok(Some(Found { backup: newest.clone(), others: others.cloned().collect() }))
     }
+}
+
+/// Interleaves the clusters in a catalog's order by the time of their snapshots. Each cluster keeps its own order, even where its
+/// clock went back.
+pub fn oldest_first(backups: Vec<Backup>) -> Vec<Backup> {
+    let mut latest = BTreeMap::<String, u64>::new();
+    let timed = |backup: Backup| {
+        let source = &backup.manifest.source;
+        let latest_ms = latest.entry(source.cluster.clone()).or_default();
+        *latest_ms = source.snapshot_ms.max(*latest_ms);
+        (*latest_ms, backup)
+    };
+    let mut timed: Vec<_> = backups.into_iter().map(timed).collect();
+    timed.sort_by_key(|(time_ms, _)| *time_ms);
+    timed.into_iter().map(|(_, backup)| backup).collect()
 }
 
 impl Repository {
@@ -157,6 +187,12 @@ impl Repository {
 
     /// Finds a backup by its id, or the newest backup of the volume with that name.
     pub async fn find(&self, wanted: &str) -> Result<Found, Error> {
+        self.find_for(wanted, None).await
+    }
+
+    /// Like [`Self::find`], for a restore into `cluster`. A name that several clusters have used stands for this cluster's volume
+    /// if that has the latest snapshot.
+    pub async fn find_for(&self, wanted: &str, cluster: Option<&str>) -> Result<Found, Error> {
         if let Some(backup) = self.backup(wanted).await? {
             return Ok(Found { backup, others: Vec::new() });
         }
@@ -165,6 +201,6 @@ impl Repository {
             // The unreadable manifest may be the newest one.
             return Err(error.hint("name a backup by its id, from `tidewater backup list`"));
         }
-        catalog.resolve(wanted)?.ok_or_else(|| self.unknown(wanted))
+        catalog.resolve(wanted, cluster)?.ok_or_else(|| self.unknown(wanted))
     }
 }

@@ -3,11 +3,13 @@
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
     io::{self, Read as _},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+    os::fd::AsFd,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
+use rustix::fs::{Mode, OFlags};
 use tidewater_proto::atomic_file::{self, Options, Temporary};
 
 use super::{Entry, file_name};
@@ -23,6 +25,8 @@ fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
     if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
         Error::new(ErrorKind::NoSpace, message)
             .hint("`tidewater backup prune` frees space, even on a full disk")
+    } else if error.kind() == io::ErrorKind::PermissionDenied {
+        Error::storage(message).hint("the user of the backup service must own the entire repository; `chown -R` corrects that")
     } else {
         Error::storage(message)
     }
@@ -44,6 +48,17 @@ fn parent(path: &Path) -> &Path {
     path.parent().expect("files are below the root")
 }
 
+/// Gives the new `file` at `path` the owner of its directory. Otherwise one command by root would leave files that the backup
+/// service cannot replace or read.
+fn inherit_owner(file: impl AsFd, path: &Path) -> io::Result<()> {
+    if rustix::process::geteuid().is_root() {
+        let directory = fs::metadata(parent(path))?;
+        // Some file systems have no owners, and NFS may map root to another user.
+        fchown(file, Some(directory.uid()), Some(directory.gid())).ok();
+    }
+    Ok(())
+}
+
 /// Creates a directory and its missing ancestors durably.
 fn create_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
@@ -51,9 +66,15 @@ fn create_directory(path: &Path) -> io::Result<()> {
     }
     create_directory(parent(path))?;
     match fs::create_dir(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => sync(parent(path)),
+        Ok(()) => {
+            // The directory's owner must not be able to substitute a link to something else.
+            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            inherit_owner(rustix::fs::open(path, flags, Mode::empty())?, path)?;
+        }
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
     }
+    sync(parent(path))
 }
 
 fn write(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -61,7 +82,8 @@ fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     // Prunes recognise this suffix with `Directory::temporary_for`. The name is never reused, so a prune that deletes
     // the temporary file can only make this write fail.
     let suffix = format!("#{}", rand::random::<u64>());
-    let options = Options { temporary: Temporary::Suffix(&suffix), ..Options::default() };
+    let prepare = &|file: &File| inherit_owner(file, path);
+    let options = Options { temporary: Temporary::Suffix(&suffix), prepare, ..Options::default() };
     atomic_file::replace(path, content, options)
 }
 

@@ -59,7 +59,7 @@ fn a_volume_is_identified_by_cluster_and_id_not_by_name() {
     let renamed = [("x", "db", 1, 1), ("x", "db", 2, 2), ("x", "old", 1, 3)];
     let clusters = [("x", "db", 1, 1), ("y", "db", 1, 2)];
     let chosen = |rows: &[Row], name: &str| {
-        let found = catalog(rows).resolve(name)?.unwrap();
+        let found = catalog(rows).resolve(name, None)?.unwrap();
         Ok::<_, Error>(format!("{} of {}", found.backup.id, found.others.len() + 1))
     };
     assert_eq!(removed(&rules(Some(1), None), &catalog(&reused), 9), "");
@@ -73,6 +73,17 @@ fn a_volume_is_identified_by_cluster_and_id_not_by_name() {
     let ambiguous = chosen(&clusters, "db").unwrap_err();
     assert_eq!(ambiguous.kind, ErrorKind::Conflict);
     assert!(ambiguous.message.contains("1 of db (volume 1 in cluster y)"), "{ambiguous}");
+    let restored_into = |cluster| catalog(&clusters).resolve("db", Some(cluster));
+    assert_eq!(restored_into("y").unwrap().unwrap().backup.id, "1");
+    assert!(restored_into("x").is_err() && restored_into("z").is_err());
+}
+
+#[test]
+fn list_interleaves_clusters_by_time_and_keeps_the_order_of_each() {
+    let rows = [("y", 1), ("x", 2), ("y", 5), ("y", 3), ("x", 6)]
+        .map(|(cluster, day)| (cluster, "db", 1, day));
+    let listed = crate::oldest_first(catalog(&rows).backups);
+    assert_eq!(listed.iter().map(|backup| backup.id.as_str()).collect::<String>(), "01234");
 }
 
 #[test]
