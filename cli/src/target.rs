@@ -43,6 +43,12 @@ pub(crate) fn choose(given: &[String], has_tls_flag: bool, caller: Option<Caller
     endpoints
 }
 
+/// Whether this host is a server of the cluster at `endpoints`, and this user can read its configuration.
+pub(crate) fn is_own_cluster(endpoints: &[String]) -> bool {
+    HostDefaults::load()
+        .is_some_and(|host| endpoints.iter().any(|endpoint| is_member(&host, endpoint)))
+}
+
 /// The files name only the meta nodes that existed when the host joined, so the remembered ones count too.
 fn is_member(host: &HostDefaults, endpoint: &String) -> bool {
     if host.endpoints.contains(endpoint) {

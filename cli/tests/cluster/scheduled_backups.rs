@@ -1,6 +1,8 @@
 //! The backup timer's services, and the cluster's record of each volume's last backup.
 
-pub(crate) mod command;
+mod command;
+mod damage;
+pub(crate) mod lost_cluster;
 mod overlaps;
 mod policies;
 mod site;
@@ -12,12 +14,24 @@ use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
-    binary::tidewater, golden, markdown::page, on_tls::reran_on_tls, operations::section,
-    shell::Shell, tool::have,
+    binary::tidewater,
+    golden,
+    markdown::{page, sections},
+    on_tls::{reran_on_tls, with_certificates},
+    shell::Shell,
+    tool::have,
 };
 
-pub(crate) const GUIDE: &str = "A timer for one volume";
 const VOLUME: &str = "prod/db-01";
+
+/// The commands of a section of the reference.
+fn section(title: &str) -> Vec<String> {
+    let found = sections(&page("docs/reference/backups.md"))
+        .into_iter()
+        .find(|section| section.title == title);
+    let commands = found.expect("the section exists").commands;
+    commands.iter().map(|shown| with_certificates(&shown.text).expect("on TLS")).collect()
+}
 
 /// A script with the settings and commands of a packaged service, for the instance [`VOLUME`].
 fn script(unit: &str, settings: &str) -> String {
@@ -55,8 +69,8 @@ fn packaged_services_back_up_and_prune_and_health_reports_a_missing_backup() {
         let health = "{ tidewater health || true; }";
         shell.await_code(&format!("{health} | grep 'BACKUP_OVERDUE.* {name} '"), 0);
     };
-    for command in section(GUIDE).iter().filter(|command| !command.starts_with("systemctl ")) {
-        shell.run(command);
+    for command in section("The backup timer") {
+        shell.run(&command);
     }
     assert_eq!(status(VOLUME), Value::Null);
 

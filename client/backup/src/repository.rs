@@ -1,6 +1,7 @@
 //! Opens a repository, and reads its objects and manifests.
 
 use blake3::Hash;
+use bytes::Bytes;
 
 use crate::{
     Backup, Error, ErrorKind, Location, Manifest, blocking,
@@ -19,6 +20,22 @@ pub(crate) const SPARES: &str = "objects/spares";
 const SPARES_MAX: usize = 64;
 /// The manifest of the largest volume takes about 9 MiB.
 const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+
+/// Whether a file or directory with this name at the top of a repository belongs to it.
+pub fn is_repository_entry(name: &str) -> bool {
+    const OTHERS: [&str; 9] = [
+        "checks",
+        "ids",
+        "keys",
+        "live-restores",
+        "locks",
+        "schedules",
+        "settings",
+        "suspects",
+        "volumes",
+    ];
+    [MARKER, MANIFESTS, OBJECTS].contains(&name) || OTHERS.contains(&name)
+}
 
 /// An open repository.
 #[derive(Debug)]
@@ -113,6 +130,23 @@ impl Repository {
             self.store.put(&released_path(&path), Vec::new()).await?;
         }
         Ok(())
+    }
+
+    /// The hash that names `data`, or `None` for zeroes, which are not stored.
+    pub(crate) async fn hash_of(&self, data: Bytes) -> Option<Hash> {
+        let cipher = self.cipher.clone();
+        blocking(move || data.iter().any(|&byte| byte != 0).then(|| cipher.hash(&data))).await
+    }
+
+    /// Writes one file of an object, and returns its size.
+    pub(crate) async fn put_object(&self, path: &str, data: Bytes) -> Result<u64, Error> {
+        let cipher = self.cipher.clone();
+        let name = path.to_owned();
+        let stored =
+            blocking(move || format::compress(&data).map(|frame| cipher.seal(&name, frame))).await;
+        let stored = stored.map_err(|e| Error::storage(format!("cannot compress {path}: {e}")))?;
+        let stored_bytes = stored.len() as u64;
+        self.store.put(path, stored).await.map(|()| stored_bytes)
     }
 
     /// Reads one file of an object and checks it against the hash.

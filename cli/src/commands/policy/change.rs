@@ -2,11 +2,10 @@
 
 use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
 
-use super::{PolicyView, Review, get, view::ExpiringView, warn_of_missing_volumes};
+use super::{PolicyView, Review, get, service, view::ExpiringView, warn_of_missing_volumes};
 use crate::{
     commands::{Context, backup, form},
     failure::{Code, Failure},
-    output::escaped,
 };
 
 /// Each lost attempt means that another change has succeeded, so this many commands can run at once.
@@ -17,6 +16,7 @@ pub(super) async fn edit(
     context: &Context,
     name: &str,
     review: &Review,
+    service: Option<&service::Args>,
     edit: impl Fn(&mut PolicySettings) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut current = get(&context.cluster, name).await?;
@@ -26,7 +26,7 @@ pub(super) async fn edit(
         let mut settings = current.settings.clone().unwrap_or_default();
         edit(&mut settings)?;
         attempts += 1;
-        match submit(context, &current, settings, review).await {
+        match submit(context, &current, settings, review, service).await {
             Err(failure) if failure.code == Code::Conflict && attempts < ATTEMPTS_MAX => {
                 let latest = get(&context.cluster, name).await?;
                 if latest.id != current.id || latest.revision == current.revision {
@@ -45,6 +45,7 @@ pub(super) async fn submit(
     current: &rpc::ProtectionPolicy,
     settings: PolicySettings,
     review: &Review,
+    service: Option<&service::Args>,
 ) -> Result<(), Failure> {
     let name = &current.name;
     let former = current.settings.clone().unwrap_or_default();
@@ -56,7 +57,13 @@ pub(super) async fn submit(
     };
     let mut reply = context.cluster.set_policy(request.clone()).await?;
     let settings = reply.policy.clone().and_then(|policy| policy.settings).unwrap_or_default();
+    let mut plan = None;
     if !review.dry_run {
+        if let Some(service) = service {
+            plan = Some(
+                Box::pin(service.plan(&context.cluster, current, &settings.repository)).await?,
+            );
+        }
         if reply.expiring_count > 0 || keeps_fewer_backups(&former, &settings) {
             let question = format!(
                 "This change can delete older copies, which --dry-run lists. Change policy {name}?"
@@ -69,6 +76,9 @@ pub(super) async fn submit(
     let policy = reply.policy.unwrap_or_default();
     warn_of_missing_volumes(&policy);
     report_changes(&former, &settings);
+    if let Some(plan) = plan {
+        plan.execute(&context.cluster, &settings.repository).await?;
+    }
     if reply.expiring_count > reply.expiring.len() as u64 {
         eprintln!(
             "note: {} snapshots expire, of which {} are listed",
@@ -113,11 +123,5 @@ fn report_changes(former: &PolicySettings, settings: &PolicySettings) {
         for dropped in old.iter().filter(|entry| !new.contains(entry)) {
             eprintln!("note: the change removes {kind} {dropped:?} from the policy");
         }
-    }
-    if !settings.repository.is_empty() && settings.repository != former.repository {
-        let repository = escaped(&settings.repository);
-        eprintln!(
-            "note: backups need a running `tidewater backup schedule --policies` for {repository}"
-        );
     }
 }

@@ -2,6 +2,7 @@
 
 mod change;
 mod default_rules;
+mod service;
 mod settings;
 mod view;
 
@@ -97,9 +98,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let cluster = &context.cluster;
     match verb {
         Verb::Create { name, options, review } => {
+            let service = options.service();
             let settings = options.create(&others(cluster, &name).await?)?;
             let absent = rpc::ProtectionPolicy { name, ..rpc::ProtectionPolicy::default() };
-            change::submit(context, &absent, settings, &review).await
+            change::submit(context, &absent, settings, &review, service.as_ref()).await
         }
         Verb::Set { name, options, cleared, review } => {
             let others = others(cluster, &name).await?;
@@ -107,14 +109,14 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 cleared.apply(settings);
                 options.as_ref().clone().apply(settings, &others)
             };
-            change::edit(context, &name, &review, edit).await
+            change::edit(context, &name, &review, options.service().as_ref(), edit).await
         }
         Verb::Add(Members { name, volumes, review }) => {
             let edit = |settings: &mut rpc::PolicySettings| {
                 settings.volumes.extend_from_slice(&volumes);
                 Ok(())
             };
-            change::edit(context, &name, &review, edit).await
+            change::edit(context, &name, &review, None, edit).await
         }
         Verb::Remove(members) => remove(context, members).await,
         Verb::List { volume } => {
@@ -230,7 +232,7 @@ async fn remove(
         settings.volumes.retain(|volume| !volumes.contains(volume));
         Ok(())
     };
-    change::edit(context, &name, &review, edit).await?;
+    change::edit(context, &name, &review, None, edit).await?;
     for volume in volumes.iter().filter(|_| !review.dry_run) {
         if covering(cluster, volume).await.contains(&name) {
             eprintln!(

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use tidewater_proto::rpc::{KeepRules, PolicySettings};
 
-use super::default_rules;
+use super::{default_rules, service};
 use crate::{
     failure::{Code, Failure},
     units::Span,
@@ -50,12 +50,14 @@ pub(crate) struct Options {
     /// Like --keep-hourly, for months
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u32>,
-    /// Also back the snapshots up to this directory or `s3://BUCKET/PREFIX`, through `backup schedule --policies`
+    /// Also back the snapshots up to this directory or `s3://BUCKET/PREFIX`. On a host of the cluster, this starts the backup service
     #[arg(long, value_name = "LOCATION")]
     repo: Option<String>,
     /// URL of the S3-compatible server of --repo [default: `AWS_ENDPOINT_URL`, or else Amazon S3]
     #[arg(long, env = "AWS_ENDPOINT_URL_S3", value_name = "URL")]
     s3_endpoint: Option<String>,
+    #[command(flatten)]
+    service: service::Args,
     /// Keep the newest N backups. Without any --backup-keep option, the --keep options also apply to backups
     #[arg(long, value_name = "N")]
     backup_keep_last: Option<u32>,
@@ -120,6 +122,11 @@ fn updated(rules: Option<KeepRules>, counts: [Option<u32>; 5]) -> Option<KeepRul
 }
 
 impl Options {
+    /// The options of the backup service, if the command names a repository.
+    pub(super) fn service(&self) -> Option<service::Args> {
+        self.repo.is_some().then(|| self.service.clone())
+    }
+
     /// The settings of a new policy.
     pub(super) fn create(self, others: &[PolicySettings]) -> Result<PolicySettings, Failure> {
         let mut settings =
@@ -161,8 +168,7 @@ impl Options {
                     .hint("use a directory or s3://BUCKET/PREFIX"));
             }
             let location = tidewater_backup::Location::new(repo, self.s3_endpoint.as_deref());
-            settings.repository =
-                crate::commands::backup::policy::without_parent_steps(&location.address()?);
+            settings.repository = tidewater_backup::without_parent_steps(&location.address()?);
         }
         let counts = [
             self.keep_last,

@@ -2,15 +2,15 @@
 
 use tidewater_proto::rpc::Durability;
 
-use super::site::{MIB, Site};
+use super::{
+    section,
+    site::{MIB, Site},
+};
 use crate::{
     console::check_lag,
     markdown::page,
     on_tls::{reran_on_tls, with_certificates},
-    operations::section,
 };
-
-pub(crate) const GUIDE: &str = "Running a schedule";
 
 #[test]
 fn packaged_schedule_reads_only_changes_and_prunes_only_its_volumes() {
@@ -43,7 +43,7 @@ fn packaged_schedule_reads_only_changes_and_prunes_only_its_volumes() {
     site.create("prod/new");
     site.wait("the change", || site.backups("prod/a").iter().any(|b| b["readBytes"] == MIB));
     site.wait("the new volume", || !site.backups("prod/new").is_empty());
-    site.await_finding("BACKUP_OVERDUE.* prod/0/");
+    site.await_finding("BACKUP_OVERDUE.* prod/0/.* failed: .*64 volumes");
     assert!(schedule.stop().success());
     assert!(site.shell.printed().contains("cannot back up group \"prod/0/\""));
     assert_eq!(site.snapshots("prod/a").len(), 1);
@@ -99,7 +99,10 @@ fn one_schedule_at_both_sites_follows_a_promotion_and_a_demotion() {
     let shared = tempfile::tempdir().expect("a directory");
     let mut first = Site::start(shared.path(), &["prod/db-1", "prod/db-2", "prod/web"]);
     let mut second = Site::start(shared.path(), &[]);
-    let command = section(GUIDE).remove(0).replace("1m", "2s").replace(" --repo /mnt/backups", "");
+    let command = section("Schedules without a policy")
+        .remove(0)
+        .replace("1m", "2s")
+        .replace(" --repo /mnt/backups", "");
     let [_following, leading] = [&second, &first].map(|site| site.shell.start(&command));
     second.wait("the standbys", || {
         ["prod/db-2", "prod/web"].map(|n| second.first_byte(n)) == [Some(1); 2]

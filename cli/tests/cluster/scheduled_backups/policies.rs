@@ -29,7 +29,10 @@ fn policy_backs_up_groups_incrementally_and_expires_only_its_own_backups() {
             "{bad}"
         );
     }
-    site.shell.run("tidewater backup create prod/db-1");
+    site.shell.run(
+        "tidewater backup create prod/db-1 2>first; tidewater backup create prod/db-1 2>second",
+    );
+    site.shell.run("test $(cat first second | grep -c 'all data was read again') = 1");
     site.shell.run(
         "tidewater policy create elsewhere --prefix prod/ --every 1d --keep-last 1 --repo other",
     );
@@ -109,7 +112,7 @@ fn policy_stops_at_a_vanished_or_replaced_repository() {
     site.await_logged("has vanished", 1);
     site.shell.run("test ! -e $TIDEWATER_BACKUP_REPO; tidewater backup create other");
     site.await_logged("has been replaced", 1);
-    site.await_finding("POLICY_BACKUP_OVERDUE");
+    site.await_finding("POLICY_BACKUP_OVERDUE.* failed: .*has been replaced");
     assert!(site.backups("a").is_empty());
 
     site.shell.run("tidewater backup forget");

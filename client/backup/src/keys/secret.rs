@@ -35,6 +35,16 @@ impl Secret {
         Ok(Self(keys::Secret::new(kind, content)?))
     }
 
+    /// Whether this is a key file or a passphrase.
+    pub fn kind(&self) -> SecretKind {
+        self.0.kind()
+    }
+
+    /// The secret itself, for passing it to another process.
+    pub fn expose(&self) -> &[u8] {
+        self.0.expose()
+    }
+
     /// Reads a secret from a file or a pipe. Errors omit the path, in case the user passed the secret itself.
     pub fn read(kind: SecretKind, path: &Path) -> Result<Self, Error> {
         Ok(Self(keys::Secret::read(kind, path)?))

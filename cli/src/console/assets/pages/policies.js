@@ -108,7 +108,7 @@ export const policies = () => [
     loaded(read("policies"), ({ items }) => [
       policyList(items, "There are no policies. A policy takes snapshots and backups of its volumes on a schedule."),
       items.some(({ form }) => form.repo) &&
-        note("Backups need a host that runs ", command("backup schedule", [], { policies: true, repo: "LOCATION" })),
+        note("To start the backup service, run as root on one host: ", command("policy set", ["NAME"], { repo: "LOCATION" })),
     ]),
   ),
   actions({
