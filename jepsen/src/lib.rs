@@ -10,8 +10,10 @@
 //! | [`net`] | network namespaces and proxies that inject network faults |
 //! | [`run`](mod@run), [`report`] | a single run and its reports |
 //! | [`matrix`](mod@matrix) | the standard set of runs |
+//! | [`s3`] | a real S3 server, and a relay that adds latency and limits the rate |
 //! | [`slow_meta`] | a cluster whose meta nodes have slow syncs |
 //! | [`two_hosts`] | a cluster of two storage hosts and a witness |
+//! | [`webhook`] | a webhook's receiver |
 //! | `content`, `recorder` | register encoding, history recording |
 //! | `clients`, `command` | client processes, external commands |
 //! | `final_checks`, `replicas` | inspection of replicas, meta nodes and data directories after healing |
@@ -41,6 +43,8 @@ mod redundancy;
 mod replicas;
 pub mod report;
 pub mod run;
+pub mod s3;
 pub mod slow_meta;
 pub mod two_hosts;
+pub mod webhook;
 pub mod workload;

@@ -31,7 +31,7 @@ use std::{
 
 use tidewater_launcher::{Daemon, Host};
 
-pub use proxy::{Passage, Proxies};
+pub use proxy::{Link, Passage, Proxies};
 use rules::{Rules, dropped, held_up};
 use switch::{Switch, tap};
 pub use wire::{Happened, Wire};

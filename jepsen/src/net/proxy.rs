@@ -8,7 +8,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -27,6 +27,8 @@ use tokio::{
 const PIECE_BYTES: usize = 64 << 10;
 /// Maximum number of queued buffers per direction of a connection.
 const PIECES: usize = 64;
+/// Unused time that a total rate credits to later buffers. It makes up for timers that fire late.
+const BURST: Duration = Duration::from_millis(5);
 
 /// The faults applied to a process's connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub struct Passage {
     pub delay: Duration,
     /// Rate limit for each direction of a connection.
     pub bytes_per_second: Option<u64>,
+    /// Rate limit for each direction of all connections together.
+    pub total_bytes_per_second: Option<u64>,
     /// Whether all traffic is stalled.
     pub is_shut: bool,
 }
@@ -47,6 +51,71 @@ struct Proxy {
     resets: watch::Sender<u64>,
     /// Number of buffers delayed and connections reset.
     touched: AtomicU64,
+    requests: Direction,
+    replies: Direction,
+}
+
+/// One direction of all connections of a proxy.
+#[derive(Debug, Default)]
+struct Direction {
+    /// When the total rate has paid for the buffers so far.
+    free_at: Mutex<Option<Instant>>,
+    forwarded_bytes: AtomicU64,
+}
+
+impl Direction {
+    /// Queues a buffer that occupies the direction for `takes`, and returns when it has passed.
+    fn reserve(&self, takes: Duration) -> Instant {
+        let mut free_at = self.free_at.lock().expect("no panic while held");
+        let earliest = Instant::now() - BURST;
+        let starts_at = free_at.map_or(earliest, |at| at.max(earliest));
+        *free_at.insert(starts_at + takes)
+    }
+}
+
+/// A proxy in front of one server that is no part of a cluster. Dropping it closes its connections.
+#[derive(Debug)]
+pub struct Link {
+    _runtime: Runtime,
+    proxy: Arc<Proxy>,
+    port: u16,
+}
+
+impl Link {
+    /// Forwards a free port of 127.0.0.1 to `to`. Must not be called from async code.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the runtime or the listener cannot be started.
+    pub fn open(to: SocketAddr, passage: Passage) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
+        let port = listener.local_addr()?.port();
+        let proxy = Arc::new(Proxy::new());
+        proxy.passage.send_replace(passage);
+        runtime.spawn(accept(listener, to, Arc::clone(&proxy)));
+        Ok(Self { _runtime: runtime, proxy, port })
+    }
+
+    /// The port that clients connect to.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Changes the delay, the rates or the stall, also for open connections.
+    pub fn set(&self, passage: Passage) {
+        self.proxy.passage.send_replace(passage);
+    }
+
+    /// Resets every connection.
+    pub fn reset(&self) {
+        self.proxy.resets.send_modify(|resets| *resets += 1);
+    }
+
+    /// Bytes that were forwarded from the server to its clients.
+    pub fn downloaded_bytes(&self) -> u64 {
+        self.proxy.replies.forwarded_bytes.load(Ordering::Relaxed)
+    }
 }
 
 /// Opens proxy listeners for the addresses that a cluster allocates.
@@ -154,8 +223,9 @@ async fn carry(mut near: TcpStream, to: SocketAddr, proxy: Arc<Proxy>) {
         }
         let (near_in, near_out) = near.split();
         let (far_in, far_out) = far.split();
-        let both =
-            async { tokio::join!(pass(near_in, far_out, &proxy), pass(far_in, near_out, &proxy)) };
+        let requests = pass(near_in, far_out, &proxy, &proxy.requests);
+        let replies = pass(far_in, near_out, &proxy, &proxy.replies);
+        let both = async { tokio::join!(requests, replies) };
         let was_reset = tokio::select! {
             _ = both => false,
             _ = resets.changed() => true,
@@ -172,7 +242,12 @@ async fn carry(mut near: TcpStream, to: SocketAddr, proxy: Arc<Proxy>) {
 }
 
 /// One direction of a connection.
-async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, proxy: &Proxy) {
+async fn pass(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    proxy: &Proxy,
+    direction: &Direction,
+) {
     let (queue, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
     let take = async move {
         loop {
@@ -187,7 +262,8 @@ async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin,
     };
     let give = async move {
         while let Some((due, piece)) = pieces.recv().await {
-            proxy.hold(due, piece.len()).await;
+            proxy.hold(due, piece.len(), direction).await;
+            direction.forwarded_bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
             if to.write_all(&piece).await.is_err() {
                 return;
             }
@@ -202,11 +278,12 @@ impl Proxy {
     fn new() -> Self {
         let passage = watch::Sender::new(Passage::default());
         let resets = watch::Sender::new(0);
-        Self { passage, resets, touched: AtomicU64::new(0) }
+        let (requests, replies) = Default::default();
+        Self { passage, resets, touched: AtomicU64::new(0), requests, replies }
     }
 
     /// Waits out the delay, rate limit and stall for a buffer of `bytes`.
-    async fn hold(&self, due: Instant, bytes: usize) {
+    async fn hold(&self, due: Instant, bytes: usize, direction: &Direction) {
         let mut passages = self.passage.subscribe();
         let passage = *passages.borrow_and_update();
         if passage == Passage::default() && due <= Instant::now() {
@@ -214,10 +291,12 @@ impl Proxy {
         }
         self.touched.fetch_add(1, Ordering::Relaxed);
         sleep_until(due).await;
-        if let Some(rate) = passage.bytes_per_second {
-            let takes = Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+        let takes = |rate: u64| Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+        let alone = passage.bytes_per_second.map(|rate| Instant::now() + takes(rate));
+        let shared = passage.total_bytes_per_second.map(|rate| direction.reserve(takes(rate)));
+        if let Some(until) = alone.max(shared).filter(|until| *until > Instant::now()) {
             // Stop waiting early if the settings change.
-            let _ = tokio::time::timeout(takes, passages.wait_for(|now| *now != passage)).await;
+            let _ = tokio::time::timeout_at(until, passages.wait_for(|now| *now != passage)).await;
         }
         // Cannot fail, because `self` owns the sender.
         let _ = passages.wait_for(|now| !now.is_shut).await;
