@@ -141,7 +141,7 @@ impl Options {
                     this.wait = Some(wait.map_err(|error| anyhow!("wait={value}: {error}"))?.0);
                 }
                 "fs-type" | "driver" | "host" | "zone" | "region" | "key-file"
-                | "passphrase-file" | "partition" => {
+                | "passphrase-file" | "partition" | "logical-volume" => {
                     this.flags.push(format!("--{key}={}", required()?));
                 }
                 "format" | "take-over" if value.is_empty() => this.flags.push(format!("--{key}")),

@@ -95,12 +95,17 @@ struct PartitionFlag {
     /// Partition of an MBR or GPT image, or 0 for the entire volume [default: the largest file system]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u8>,
+    /// Linear LVM logical volume in the image, which can be mounted only for reading
+    #[arg(long, value_name = "[GROUP/]NAME", conflicts_with = "partition")]
+    logical_volume: Option<String>,
 }
 
 impl PartitionFlag {
     fn choice(&self) -> Partitions {
         match self.partition {
-            None => Partitions::Detect,
+            None => {
+                self.logical_volume.clone().map_or(Partitions::Detect, Partitions::LogicalVolume)
+            }
             Some(0) => Partitions::Ignore,
             Some(number) => Partitions::Select(number.into()),
         }
@@ -203,6 +208,7 @@ fn default_holder(directory: Option<&Path>) -> Holder {
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("read_only", |arg| arg.conflicts_with("format")))]
 #[command(mut_arg("partition", |arg| arg.conflicts_with("format")))]
+#[command(mut_arg("logical_volume", |arg| arg.requires("read_only")))]
 pub(crate) struct MountArgs {
     /// Volume name, or VOLUME@SNAPSHOT
     name: String,
@@ -237,6 +243,8 @@ struct MountView {
     formatted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<u32>,
+    #[serde(rename = "logicalVolume", skip_serializing_if = "Option::is_none")]
+    logical_volume: Option<String>,
     /// Process id of the server.
     pid: u32,
 }
@@ -269,13 +277,15 @@ pub(super) async fn mount_snapshot(context: &Context, args: SnapshotArgs) -> Res
     serve_mount(context, &args.server, request, &options).await
 }
 
-/// Lists the other partitions if the user has not chosen one.
+/// Lists the volume's other parts, unless the user has chosen the mounted one.
 pub(super) fn note_partitions(mount: &Mount, options: &Options) {
-    let Some(mounted) = mount.partition() else { return };
-    let others = mount.partitions().iter().filter(|&&other| other != mounted);
-    let others = others.map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    if options.partitions == Partitions::Detect && !others.is_empty() {
-        let note = format!("mounted partition {mounted}; --partition selects another: {others}");
+    let is_chosen = match options.partitions {
+        Partitions::Detect => false,
+        // The partition may hold several logical volumes.
+        Partitions::Select(_) => mount.partition().is_some(),
+        _ => true,
+    };
+    for note in mount.notes().iter().filter(|_| !is_chosen) {
         drop(writeln!(io::stderr(), "note: {note}"));
     }
 }
@@ -291,6 +301,7 @@ async fn serve_mount(
         note_partitions(&mount, options);
         context.output.one(&MountView {
             partition: mount.partition().map(|partition| partition.number),
+            logical_volume: mount.logical_volume().map(|volume| volume.name.clone()),
             volume: mount.volume,
             directory: mount.directory.unwrap_or_default().display().to_string(),
             driver: mount.driver,

@@ -116,6 +116,77 @@ fn each_partition_of_a_running_guest_replays_its_journal() {
     host.assert_released();
 }
 
+/// lvm2 2.03.16 has put the group `guest` into partitions 2 and 3 of the fixture. Its volume `root` has been extended twice,
+/// `home` has one segment, and `fast` is striped.
+#[test]
+fn files_in_a_guests_logical_volumes_are_recovered_without_lvm() {
+    if !is_possible(&["tar", "debugfs"]) {
+        return;
+    }
+    let host = start();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/lvm-guest.tar.gz");
+    tool::run("tar", &["-xzf", fixture, "-C", &host.path("")]);
+    let image = File::options().write(true).open(host.path("guest.img")).expect("opens");
+    let contents =
+        |name: &str| noise(name.len() as u64, if name == "root" { 14 * MIB } else { MIB });
+    // The ranges of each file system in the image, in MiB.
+    for (name, ranges) in [
+        ("boot-files", &[(1, 8)][..]),
+        ("root", &[(10, 3), (17, 9), (34, 8)]),
+        ("home1", &[(13, 4)]),
+    ] {
+        let (files, file_system) = (host.path(name), host.path(&format!("{name}.ext4")));
+        fs::create_dir(&files).expect("created");
+        fs::write(format!("{files}/a"), contents(name)).expect("written");
+        let size = format!("{}M", ranges.iter().map(|(_, len)| len).sum::<usize>());
+        tool::run("mkfs.ext4", &["-q", "-d", &files, &file_system, &size]);
+        // As in a running guest, the journal needs a replay.
+        tool::run("debugfs", &["-w", "-R", "feature needs_recovery", &file_system]);
+        let mut rest = &fs::read(file_system).expect("read")[..];
+        for &(start, len) in ranges {
+            let piece = rest.split_off(..len * MIB).expect("long enough");
+            image.write_all_at(piece, (start * MIB) as u64).expect("written");
+        }
+    }
+    host.ok("volume import ./guest.img v --replicas 1");
+    host.ok("snapshot create v@s");
+    host.ok("backup create v@s --repo ./repo");
+
+    for mount in ["snapshot mount v@s ./m", "backup mount v ./m --repo ./repo"] {
+        for (flag, name) in [
+            ("", "root"),
+            (" --partition 3", "root"),
+            (" --logical-volume home", "home1"),
+            (" --partition 1", "boot-files"),
+        ] {
+            let mounted = host.ok(&format!("{mount}{flag}"));
+            assert_holds(&host.path("m/a"), &contents(name));
+            assert_restricted(&host.path("m"));
+            if name == "root" {
+                assert_eq!(mounted.json()["logicalVolume"], "guest/root");
+                for other in ["guest/home (4MiB)", "skipped logical volume guest/fast"] {
+                    assert!(mounted.stderr.contains(other), "{}", mounted.stderr);
+                }
+            }
+            host.ok("volume unmount ./m");
+        }
+        assert_refused(
+            &host,
+            &format!("{mount} --logical-volume guest/fast"),
+            3,
+            "instead of linear",
+        );
+    }
+    let writable = host.ok("volume mount v ./m");
+    assert!(
+        writable.stderr.contains("guest/root (20MiB), which needs --read-only"),
+        "{}",
+        writable.stderr
+    );
+    host.ok("volume unmount ./m");
+    host.assert_released();
+}
+
 #[test]
 fn writes_to_a_logical_partition_stay_inside_it_through_a_resize_and_a_kill() {
     if !is_possible(&["sfdisk", "e2fsck"]) {

@@ -31,7 +31,7 @@ use crate::{
     keeper, link, loop_device, nbd,
     opener::Opener,
     options::Driver,
-    partition::Partition,
+    partition::{LogicalVolume, Partition},
     registry::{CLOSED, Entry, Record, Role, file},
     request::Holder,
     target::{self, Source, Target, mounted_device, open, run, tool},
@@ -212,9 +212,14 @@ impl Mount {
         self.record.target.usage.partition
     }
 
-    /// The partitions that were found when the volume was attached.
-    pub fn partitions(&self) -> &[Partition] {
-        self.record.target.usage.partitions.as_deref().unwrap_or_default()
+    /// The LVM logical volume that is mounted instead of a partition.
+    pub fn logical_volume(&self) -> Option<&LogicalVolume> {
+        self.record.target.usage.logical_volume.as_ref()
+    }
+
+    /// Sentences that name the other parts of a partitioned volume, and those that cannot be mounted.
+    pub fn notes(&self) -> &[String] {
+        &self.record.target.usage.notes
     }
 
     /// The meta nodes through which the server reaches its cluster.

@@ -17,8 +17,9 @@ use crate::{
     handover,
     metadata::Metadata,
     overlay::Overlay,
-    partition::Partition,
+    partition::{LogicalVolume, Partition},
     registry::{Entry, file},
+    target::Usage,
 };
 
 /// Time between attempts of a write that lacks space.
@@ -32,6 +33,8 @@ pub(crate) struct Disk {
     backup: Option<BackupDevice>,
     /// The only part that the block device shows.
     partition: Option<Partition>,
+    /// Likewise, but only on a read-only volume.
+    logical_volume: Option<Arc<LogicalVolume>>,
     /// Changes to a read-only volume.
     overlay: Option<Arc<Overlay>>,
     accepts_overlay_writes: bool,
@@ -58,8 +61,9 @@ impl Disk {
         Self { overlay: overlay.map(Arc::new), ..self }
     }
 
-    pub(crate) fn within(self, partition: Option<Partition>) -> Self {
-        Self { partition, ..self }
+    pub(crate) fn within(self, usage: &Usage) -> Self {
+        let logical_volume = usage.logical_volume.clone().map(Arc::new);
+        Self { partition: usage.partition, logical_volume, ..self }
     }
 
     pub(crate) fn recording_failures_in(self, entry: &Entry) -> Self {
@@ -92,6 +96,8 @@ impl Disk {
             (None, None) => lost,
         };
         let size_bytes = self.partition.map_or(info.size_bytes, |partition| partition.size_bytes);
+        let size_bytes =
+            self.logical_volume.as_deref().map_or(size_bytes, LogicalVolume::size_bytes);
         DeviceInfo { size_bytes, read_only: info.read_only && !self.accepts_overlay_writes, ..info }
     }
 
@@ -102,10 +108,17 @@ impl Disk {
     /// Returns an errno on failure.
     pub(crate) async fn submit(self, io: Io) -> Result<IoDone, i32> {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        if let Some(logical) = &self.logical_volume {
+            return Box::pin(logical.submit(io, |io| self.submit_to_volume(io))).await;
+        }
         let io = match self.partition {
             Some(partition) => partition.translate(io)?,
             None => io,
         };
+        self.submit_to_volume(io).await
+    }
+
+    async fn submit_to_volume(&self, io: Io) -> Result<IoDone, i32> {
         let uses_overlay = self.accepts_overlay_writes || matches!(io, Io::Read { .. });
         let overlay = self.overlay.as_ref().filter(|_| uses_overlay);
         if let Some(backup) = &self.backup {

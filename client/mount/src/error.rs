@@ -4,10 +4,7 @@ use std::{error::Error as _, io, iter, path::PathBuf};
 
 use tidewater_client::{BlockError, CloseError, MetaCode, OpenError, Reason};
 
-use crate::{
-    ConfigError,
-    partition::{self, Partition},
-};
+use crate::ConfigError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -176,13 +173,11 @@ pub enum Error {
     /// Another system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The requested partition does not exist, or exceeds the volume.
-    #[error("it has no partition {number}; {}", partition::describe(.found))]
+    /// The requested partition or logical volume does not exist, or cannot be mounted.
+    #[error("{problem}")]
     NoPartition {
-        /// The requested number.
-        number: u32,
-        /// The partitions that exist.
-        found: Vec<Partition>,
+        /// What was requested, and what the volume holds.
+        problem: String,
     },
     /// The backup cannot be read.
     #[error(transparent)]
@@ -286,7 +281,9 @@ impl Error {
             Self::StillAttached => {
                 "it is detached once no bind mount or other mount namespace uses the file system"
             }
-            Self::NoPartition { .. } => "without --partition, the largest file system is mounted",
+            Self::NoPartition { .. } => {
+                "without --partition or --logical-volume, the largest file system is mounted"
+            }
             Self::Backup(error) => error.hint.as_deref().unwrap_or("check the repository"),
             Self::Config(_) => "correct that setting",
             Self::Unkillable => "find the blocked process on this host before restarting the agent",

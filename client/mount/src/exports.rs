@@ -105,10 +105,8 @@ impl Exports {
             source: Source { name: unique_name(&usage), nbd: None },
             usage,
         };
-        let (disks, targets) = volumes
-            .into_iter()
-            .map(|(disk, usage)| (disk.within(usage.partition), target(usage)))
-            .unzip();
+        let (disks, targets) =
+            volumes.into_iter().map(|(disk, usage)| (disk.within(&usage), target(usage))).unzip();
         let mut this = Self::new(disks, targets, options.helper);
         if options.driver == Driver::Fuse {
             let created = fuse::create().context(step::FUSE)?;
@@ -128,7 +126,7 @@ impl Exports {
 
     /// Continues the work of a dead server, whose writes must be fenced by now. `fuse` is its FUSE connection.
     pub(crate) fn adopt(disk: Disk, target: Target, fuse: File, helper: Helper) -> Result<Self> {
-        let disk = disk.within(target.usage.partition);
+        let disk = disk.within(&target.usage);
         let Source { name, nbd } = target.source.clone();
         let mut this = Self::new(vec![disk.clone()], vec![target], helper);
         if let Some(index) = nbd {
@@ -194,7 +192,7 @@ pub(crate) async fn prepare(
     let (usage, found) = examine(volume, directory, options).await?;
     let is_smaller = !info.read_only && found.is_some_and(|found| !found.fills(info.size_bytes));
     // A partition does not grow with its volume.
-    let is_partition = usage.partition.is_some();
+    let is_partition = usage.start().is_some();
     let can_grow = match found.filter(|_| is_smaller && !is_partition) {
         Some(found) => has_missed_a_resize(volume, found).await?,
         None => false,
@@ -207,7 +205,7 @@ pub(crate) async fn prepare(
     if let Some(path) = overlay.filter(|_| needs_replay) {
         return Ok((replay(disk, &usage, options, path).await?, usage));
     }
-    let metadata = Metadata::protect(volume, usage.partition).await;
+    let metadata = Metadata::protect(volume, usage.start()).await;
     Arc::clone(&metadata).load(volume.clone()).await;
     Ok((disk.tracking(metadata), usage))
 }
@@ -218,17 +216,19 @@ pub(crate) async fn examine(
     directory: &Path,
     options: &Options,
 ) -> Result<(Usage, Option<Superblock>)> {
-    let (partition, all) = Box::pin(partition::choose(device, options.partitions)).await?;
-    let found = Superblock::parse(&partition::head(device, partition).await?);
+    let choice = Box::pin(partition::choose(device, &options.partitions)).await?;
+    let found = Superblock::parse(&partition::head(device, choice.start()).await?);
     let usage = Usage {
         directory: Some(directory.to_path_buf()),
         kind: found.map(|found| found.kind),
         read_only: device.info().read_only,
         options: options.mount_options.clone(),
         // A partitioned image is usually another machine's disk.
-        is_untrusted: options.is_untrusted || partition.is_some(),
-        partition,
-        partitions: partition.map(|_| all),
+        is_untrusted: options.is_untrusted || choice.start().is_some(),
+        notes: choice.notes(),
+        partition: choice.partition,
+        logical_volume: choice.logical_volume,
+        partitions: choice.partition.map(|_| choice.contents.partitions),
         ..Usage::default()
     };
     Ok((usage, found))

@@ -59,7 +59,7 @@ pub use file_system::FileSystem;
 pub use freeze::Frozen;
 pub use helper::run_helper;
 pub use options::{Driver, Options};
-pub use partition::{Partition, Partitions};
+pub use partition::{LogicalVolume, Partition, Partitions};
 pub use propagation::would_propagate;
 pub use registry::SERVER_ROLE;
 pub use request::{Holder, Request};

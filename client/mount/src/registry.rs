@@ -107,6 +107,10 @@ enum Stored<R> {
     Nested {
         version_2: R,
     },
+    /// Likewise for a logical volume, in whose place release 0.4.0 would serve the entire volume.
+    Logical {
+        version_3: R,
+    },
 }
 
 /// One of the two processes of a mount. Each holds the lock on its file, and writes its process id there.
@@ -250,12 +254,16 @@ impl Entry {
 
     pub(crate) fn record(&self) -> io::Result<Record> {
         match serde_json::from_slice(&fs::read(self.path(file::RECORD))?)? {
-            Stored::Plain(record) | Stored::Nested { version_2: record } => Ok(record),
+            Stored::Plain(record)
+            | Stored::Nested { version_2: record }
+            | Stored::Logical { version_3: record } => Ok(record),
         }
     }
 
     pub(crate) fn set_record(&self, record: &Record) -> io::Result<()> {
-        let stored = if record.is_backup || record.target.usage.partition.is_some() {
+        let stored = if record.target.usage.logical_volume.is_some() {
+            Stored::Logical { version_3: record }
+        } else if record.is_backup || record.target.usage.partition.is_some() {
             Stored::Nested { version_2: record }
         } else {
             Stored::Plain(record)

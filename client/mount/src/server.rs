@@ -225,6 +225,8 @@ impl Server {
                 export(cluster, &entry, &volume, directory.as_deref(), request, options).await?;
             exports.pace = pace;
             let size = exports.targets[0].usage.partition.map_or(size, |part| part.size_bytes);
+            let logical_volume = exports.targets[0].usage.logical_volume.as_ref();
+            let size = logical_volume.map_or(size, partition::LogicalVolume::size_bytes);
             let tls = tls::current().ok().flatten();
             let mut record = Record {
                 volume: request.volume.clone(),
@@ -294,7 +296,7 @@ impl Server {
         let disk = disk.movable_if(record.is_movable).waiting_for_space_if(record.waits_for_space);
         let mut disk = disk.recording_failures_in(entry);
         if let (Some(volume), Some(_)) = (disk.volume.clone(), &record.target.usage.directory) {
-            let metadata = Metadata::protect(&volume, record.target.usage.partition).await;
+            let metadata = Metadata::protect(&volume, record.target.usage.start()).await;
             // Load in the background: the superblock's segment may be down, which must not stall I/O to other segments.
             tokio::spawn(Arc::clone(&metadata).load(volume));
             disk = disk.tracking(metadata);

@@ -45,6 +45,8 @@ struct MountView {
     directory: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<u32>,
+    #[serde(rename = "logicalVolume", skip_serializing_if = "Option::is_none")]
+    logical_volume: Option<String>,
     driver: Driver,
     /// Process id of the server.
     pid: u32,
@@ -81,6 +83,7 @@ pub(crate) async fn run(output: Output, args: &Args) -> Result<(), Failure> {
             volume: backup.manifest.source.volume.clone(),
             taken: time(backup.manifest.source.snapshot_ms),
             partition: mounted.partition().map(|partition| partition.number),
+            logical_volume: mounted.logical_volume().map(|volume| volume.name.clone()),
             directory: mounted.directory.unwrap_or_default().display().to_string(),
             driver: mounted.driver,
             pid: std::process::id(),

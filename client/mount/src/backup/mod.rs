@@ -72,7 +72,7 @@ async fn mount(
 ) -> Result<(Record, Exports)> {
     let (mut usage, superblock) = exports::examine(device, directory, options).await?;
     usage.is_untrusted = true;
-    let head = partition::head(device, usage.partition).await?;
+    let head = partition::head(device, usage.start()).await?;
     if options.partitions == Partitions::Detect && !has_signature(&head) {
         let hint = "restore the backup, and attach the volume as a raw device";
         return Err(Error::with_hint("it holds no known file system", hint));

@@ -1,9 +1,11 @@
-//! Chooses the partition of a disk image to mount.
+//! Chooses the partition or logical volume of a disk image to mount.
 //!
-//! A mount's block device covers only that partition. So the journal's replay, freezing and unmounting work as for any
+//! A mount's block device covers only that part. So the journal's replay, freezing and unmounting work as for any
 //! volume, with either driver, and the kernel needs no support for partition tables.
 
+mod choice;
 pub(crate) mod devices;
+mod lvm;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -14,26 +16,30 @@ use serde::{Deserialize, Serialize};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, DeviceInfo, Io};
 use tidewater_proto::units::ByteSize;
 
+pub(crate) use self::choice::choose;
+pub use self::lvm::LogicalVolume;
 use crate::{
     error::{Error, Result},
-    file_system::{SIGNATURE_BYTES, has_signature},
+    file_system::SIGNATURE_BYTES,
 };
 
 /// A raw device must attach even while the segment with its table is unavailable.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to treat a volume's MBR or GPT partition table.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Partitions {
     /// Uses the entire volume.
     #[default]
     Ignore,
-    /// A mount uses the largest partition with a file system, and a raw device gets a device for each partition and is
+    /// A mount uses the largest partition or logical volume with a file system, and a raw device gets a device for each partition and is
     /// probed by udev.
     Detect,
-    /// A mount uses the partition with this number.
+    /// A mount uses the partition with this number, or the largest file system among its logical volumes.
     Select(u32),
+    /// A read-only mount uses the linear LVM logical volume called `GROUP/VOLUME` or `VOLUME`.
+    LogicalVolume(String),
 }
 
 /// A partition of a volume.
@@ -78,61 +84,15 @@ pub(crate) async fn head(
     Ok(device.read_at(offset, size_bytes.min(SIGNATURE_BYTES) as u32).await?)
 }
 
-/// Returns the partition to mount, which is `None` for the entire device, and all partitions.
-pub(crate) async fn choose(
-    device: &impl BlockDevice,
-    wanted: Partitions,
-) -> Result<(Option<Partition>, Vec<Partition>)> {
-    match wanted {
-        Partitions::Ignore => Ok((None, Vec::new())),
-        // Some file systems keep an earlier table in their first sector, and hybrid ISO images have both.
-        Partitions::Detect if has_signature(&head(device, None).await?) => Ok((None, Vec::new())),
-        Partitions::Detect => {
-            let all = table::read(device).await?;
-            Ok((largest_file_system(device, &all).await?, all))
-        }
-        Partitions::Select(number) => {
-            let all = table::read(device).await?;
-            match all.iter().find(|partition| partition.number == number) {
-                Some(&partition) => Ok((Some(partition), all)),
-                None => Err(Error::NoPartition { number, found: all }),
-            }
-        }
-    }
-}
-
-async fn largest_file_system(
-    device: &impl BlockDevice,
-    all: &[Partition],
-) -> Result<Option<Partition>> {
-    if all.is_empty() {
-        return Ok(None);
-    }
-    let mut candidates = all.to_vec();
-    candidates.sort_by_key(|partition| std::cmp::Reverse(partition.size_bytes));
-    for partition in candidates {
-        if has_signature(&head(device, Some(partition)).await?) {
-            return Ok(Some(partition));
-        }
-    }
-    let reason = format!("no partition has a known file system; {}", describe(all));
-    Err(Error::with_hint(
-        reason,
-        "choose one with --partition; LVM and LUKS need a raw device with --partitions",
-    ))
-}
-
-pub(crate) fn describe(all: &[Partition]) -> String {
-    if all.is_empty() {
-        return "it is not partitioned".to_owned();
-    }
-    let described: Vec<_> = all.iter().map(ToString::to_string).collect();
-    format!("its partitions are {}", described.join(", "))
-}
-
 /// The partitions of a raw device, or `None` if its table cannot be read.
 pub(crate) async fn scan(device: &impl BlockDevice) -> Option<Vec<Partition>> {
     let found = tokio::time::timeout(SCAN_TIMEOUT, table::read(device)).await;
     let found = found.unwrap_or_else(|elapsed| Err(Error::Io(elapsed.into())));
-    found.inspect_err(|error| tracing::warn!(%error, "cannot read the partition table")).ok()
+    let table = found
+        .inspect_err(|error| tracing::warn!(%error, "cannot read the partition table"))
+        .ok()?;
+    for partition in table.beyond_end {
+        tracing::warn!("skipped partition {partition}, which ends beyond the volume");
+    }
+    Some(table.partitions)
 }

@@ -4,9 +4,14 @@ use bytes::{Buf as _, Bytes};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 use tidewater_proto::geometry::SECTOR_BYTES;
 
-use super::Partition;
-use crate::error::{Error, Result};
+use super::{Partition, head, lvm::label::Label};
+use crate::{
+    error::{Error, Result},
+    file_system::has_signature,
+};
 
+const LARGE_SECTOR_BYTES: u64 = 4096;
+const LUKS_MAGIC: &[u8] = b"LUKS\xba\xbe";
 const MBR_PROTECTIVE: u8 = 0xee;
 const MBR_EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
 const FIRST_LOGICAL: u32 = 5;
@@ -16,16 +21,48 @@ const GPT_HEADER_BYTES_MIN: usize = 92;
 const GPT_ENTRY_BYTES: usize = 128;
 const GPT_ARRAY_BYTES_MAX: u64 = 1 << 20;
 
-/// Lists the partitions that lie within the device. The list is empty if there is no table.
-pub(crate) async fn read(device: &impl BlockDevice) -> Result<Vec<Partition>> {
-    let entries = mbr_entries(device, 0).await?;
-    let mut partitions = if entries.iter().any(|entry| entry.kind == MBR_PROTECTIVE) {
-        read_gpt(device).await?
-    } else {
-        read_mbr(device, &entries).await?
-    };
-    partitions.retain(|found| found.offset > 0 && fits(device, found.offset, found.size_bytes));
-    Ok(partitions)
+/// The entries of a partition table.
+#[derive(Debug)]
+pub(crate) struct Table {
+    pub(crate) partitions: Vec<Partition>,
+    /// The partitions that do not fit the device, as in a truncated image.
+    pub(crate) beyond_end: Vec<Partition>,
+}
+
+impl Table {
+    fn new(device: &impl BlockDevice, entries: Vec<Partition>) -> Self {
+        let entries = entries.into_iter().filter(|entry| entry.offset > 0);
+        let (partitions, beyond_end) =
+            entries.partition(|entry| fits(device, entry.offset, entry.size_bytes));
+        Self { partitions, beyond_end }
+    }
+
+    /// The number of partitions that start with a known header.
+    async fn recognised(&self, device: &impl BlockDevice) -> usize {
+        let mut count = 0;
+        for &partition in &self.partitions {
+            let head = head(device, Some(partition)).await.unwrap_or_default();
+            count += usize::from(
+                has_signature(&head)
+                    || head.starts_with(LUKS_MAGIC)
+                    || Label::find(&head).is_some(),
+            );
+        }
+        count
+    }
+}
+
+/// Reads the partition table, which is empty if there is none.
+pub(crate) async fn read(device: &impl BlockDevice) -> Result<Table> {
+    let entries = mbr_entries(device, 0, SECTOR_BYTES).await?;
+    if entries.iter().any(|entry| entry.kind == MBR_PROTECTIVE) {
+        return Ok(Table::new(device, read_gpt(device).await?));
+    }
+    let small = Table::new(device, read_mbr(device, SECTOR_BYTES).await?);
+    // An MBR does not record its sector size, so the partitions' contents decide.
+    let large = Table::new(device, read_mbr(device, LARGE_SECTOR_BYTES).await?);
+    let in_large = large.recognised(device).await;
+    Ok(if in_large > 0 && in_large > small.recognised(device).await { large } else { small })
 }
 
 fn fits(device: &impl BlockDevice, offset: u64, len: u64) -> bool {
@@ -33,12 +70,14 @@ fn fits(device: &impl BlockDevice, offset: u64, len: u64) -> bool {
 }
 
 /// Returns no data if a table points outside the device.
-async fn read_range(device: &impl BlockDevice, offset: u64, len: u64) -> Result<Bytes> {
+pub(super) async fn read_range(device: &impl BlockDevice, offset: u64, len: u64) -> Result<Bytes> {
     if !fits(device, offset, len) {
         return Ok(Bytes::new());
     }
-    let sectors = device.read_at(offset, len.next_multiple_of(SECTOR_BYTES) as u32).await?;
-    Ok(sectors.slice(..len as usize))
+    let lead = offset % SECTOR_BYTES;
+    let sectors =
+        device.read_at(offset - lead, (lead + len).next_multiple_of(SECTOR_BYTES) as u32).await?;
+    Ok(sectors.slice(lead as usize..(lead + len) as usize))
 }
 
 struct MbrEntry {
@@ -54,7 +93,11 @@ impl MbrEntry {
 }
 
 /// The used entries of the boot record at `offset`.
-async fn mbr_entries(device: &impl BlockDevice, offset: u64) -> Result<Vec<MbrEntry>> {
+async fn mbr_entries(
+    device: &impl BlockDevice,
+    offset: u64,
+    sector_bytes: u64,
+) -> Result<Vec<MbrEntry>> {
     let sector = read_range(device, offset, SECTOR_BYTES).await?;
     let Some(record) = sector.strip_suffix(&[0x55, 0xaa]) else { return Ok(Vec::new()) };
     let slots = record[446..].as_chunks::<16>().0;
@@ -63,14 +106,15 @@ async fn mbr_entries(device: &impl BlockDevice, offset: u64) -> Result<Vec<MbrEn
         return Ok(Vec::new());
     }
     let entries = slots.iter().zip(1..).map(|(slot, number)| {
-        let offset = u64::from((&slot[8..]).get_u32_le()) * SECTOR_BYTES;
-        let size_bytes = u64::from((&slot[12..]).get_u32_le()) * SECTOR_BYTES;
+        let offset = u64::from((&slot[8..]).get_u32_le()) * sector_bytes;
+        let size_bytes = u64::from((&slot[12..]).get_u32_le()) * sector_bytes;
         MbrEntry { kind: slot[4], partition: Partition { number, offset, size_bytes } }
     });
     Ok(entries.filter(|entry| entry.partition.size_bytes > 0).collect())
 }
 
-async fn read_mbr(device: &impl BlockDevice, entries: &[MbrEntry]) -> Result<Vec<Partition>> {
+async fn read_mbr(device: &impl BlockDevice, sector_bytes: u64) -> Result<Vec<Partition>> {
+    let entries = mbr_entries(device, 0, sector_bytes).await?;
     let primary = entries.iter().filter(|entry| !entry.is_extended());
     let mut partitions: Vec<_> = primary.map(|entry| entry.partition).collect();
     let Some(extended) = entries.iter().find(|entry| entry.is_extended()) else {
@@ -82,7 +126,7 @@ async fn read_mbr(device: &impl BlockDevice, entries: &[MbrEntry]) -> Result<Vec
     let mut visited = vec![0];
     while !visited.contains(&record) && visited.len() as u32 <= NUMBER_MAX - FIRST_LOGICAL {
         visited.push(record);
-        let entries = mbr_entries(device, record).await?;
+        let entries = mbr_entries(device, record, sector_bytes).await?;
         if let Some(logical) = entries.iter().find(|entry| !entry.is_extended()) {
             let offset = record + logical.partition.offset;
             partitions.push(Partition { number, offset, ..logical.partition });
@@ -95,7 +139,7 @@ async fn read_mbr(device: &impl BlockDevice, entries: &[MbrEntry]) -> Result<Vec
 }
 
 async fn read_gpt(device: &impl BlockDevice) -> Result<Vec<Partition>> {
-    for sector_bytes in [SECTOR_BYTES, 4096] {
+    for sector_bytes in [SECTOR_BYTES, LARGE_SECTOR_BYTES] {
         let last_sector = device.info().size_bytes.saturating_sub(sector_bytes);
         for offset in [sector_bytes, last_sector] {
             let sector = read_range(device, offset, sector_bytes).await?;

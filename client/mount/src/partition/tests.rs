@@ -65,16 +65,30 @@ async fn device(image: &[u8]) -> MemDevice {
 #[tokio::test]
 async fn an_mbr_lists_each_partition_within_the_disk_once() {
     let found = table::read(&device(&mbr()).await).await.unwrap();
-    assert_eq!(found, [partition(1, 63, 100), partition(5, 8, 8), partition(6, 32, 16)]);
+    assert_eq!(found.partitions, [partition(1, 63, 100), partition(5, 8, 8), partition(6, 32, 16)]);
+    assert_eq!(found.beyond_end, [partition(2, 200, 57)]);
+}
+
+#[tokio::test]
+async fn an_mbr_has_large_sectors_if_only_those_lead_to_file_systems() {
+    let mut image = vec![0; SIZE];
+    put_record(&mut image, 0, &[[0x83, 2, 4], [0x05, 8, 20]]);
+    put_record(&mut image, 64, &[[0x83, 2, 16]]);
+    let read = async |image: &[u8]| table::read(&device(image).await).await.unwrap().partitions;
+    assert_eq!(read(&image).await, [partition(1, 2, 4)]);
+    image[10 * 4096..][..4].copy_from_slice(b"XFSB");
+    assert_eq!(read(&image).await, [partition(1, 16, 32), partition(5, 80, 128)]);
+    image[2 * 512..][..4].copy_from_slice(b"XFSB");
+    assert_eq!(read(&image).await, [partition(1, 2, 4)]);
 }
 
 #[tokio::test]
 async fn a_gpt_survives_a_corrupt_header_and_reports_corrupt_entries() {
     for (sector_bytes, expected) in [(512, partition(3, 8, 16)), (4096, partition(3, 64, 128))] {
         let mut image = gpt(sector_bytes);
-        assert_eq!(table::read(&device(&image).await).await.unwrap(), [expected]);
+        assert_eq!(table::read(&device(&image).await).await.unwrap().partitions, [expected]);
         image[sector_bytes + 72] ^= 1;
-        assert_eq!(table::read(&device(&image).await).await.unwrap(), [expected]);
+        assert_eq!(table::read(&device(&image).await).await.unwrap().partitions, [expected]);
         image[2 * sector_bytes + 256 + 32] ^= 1;
         table::read(&device(&image).await).await.unwrap_err();
     }
@@ -92,7 +106,9 @@ async fn a_mutated_table_never_leads_outside_the_disk() {
         put_checksums(&mut image, 512);
         let found = table::read(&device(&image[..2048]).await).await;
         assert!(!matches!(found, Err(Error::Block(_))), "seed {seed}");
-        for Partition { offset, size_bytes, .. } in found.unwrap_or_default() {
+        for Partition { offset, size_bytes, .. } in
+            found.into_iter().flat_map(|table| table.partitions)
+        {
             assert!(offset > 0 && offset + size_bytes <= SIZE as u64, "seed {seed}");
         }
     }
@@ -101,11 +117,13 @@ async fn a_mutated_table_never_leads_outside_the_disk() {
 #[tokio::test]
 async fn the_default_is_the_largest_file_system() {
     let mut image = mbr();
-    choose(&device(&image).await, Partitions::Detect).await.unwrap_err();
+    choose(&device(&image).await, &Partitions::Detect).await.unwrap_err();
     for (sector, expected) in [(8, Some(5)), (32, Some(6)), (0, None)] {
         image[sector * 512..][..4].copy_from_slice(b"XFSB");
-        let (chosen, _) = choose(&device(&image).await, Partitions::Detect).await.unwrap();
-        assert_eq!(chosen.map(|partition| partition.number), expected);
+        let chosen = choose(&device(&image).await, &Partitions::Detect).await.unwrap();
+        assert_eq!(chosen.partition.map(|partition| partition.number), expected);
+        let is_named = chosen.notes().iter().any(|note| note.contains("skipped partition 2"));
+        assert_eq!(is_named, expected.is_some());
     }
 }
 
