@@ -1,6 +1,6 @@
 //! Arithmetic on tiering reports, which chunkservers sum over shards and the meta leader sums over servers.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use crate::rpc::{HeatCell, Tier, TierCounters, VolumeHeat};
 
@@ -8,6 +8,8 @@ use crate::rpc::{HeatCell, Tier, TierCounters, VolumeHeat};
 pub const TIERS: [Tier; 3] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
 /// Names of the classes, in the order of every list "by class".
 pub const CLASSES: [&str; 3] = ["hot", "warm", "cold"];
+/// The most chunks that [`rank_by_visits`] keeps.
+pub const RANKED_CHUNKS_MAX: usize = 65_536;
 /// The default move budget of a shard.
 pub const MOVE_BYTES_PER_SECOND: u64 = 128 << 20;
 
@@ -73,4 +75,11 @@ pub fn sum_cells<'a>(all: impl Iterator<Item = &'a HeatCell>) -> Vec<HeatCell> {
         add_counts(&mut sum.class_chunks, &cell.class_chunks);
     }
     sums.into_values().collect()
+}
+
+/// Sorts pairs of a chunk number and its visits, most visited first and then by address, and keeps the first
+/// [`RANKED_CHUNKS_MAX`].
+pub fn rank_by_visits(chunks: &mut Vec<(u32, u16)>) {
+    chunks.sort_unstable_by_key(|&(chunk, visits)| (Reverse(visits), chunk));
+    chunks.truncate(RANKED_CHUNKS_MAX);
 }

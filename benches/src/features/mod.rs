@@ -13,9 +13,12 @@ mod failover;
 mod fairness;
 mod files;
 mod handover;
+mod hints;
 mod import;
+mod journal;
 mod large;
 mod limits;
+mod live_restore;
 mod migration;
 mod mount;
 mod policy;
@@ -32,6 +35,7 @@ mod telemetry;
 mod tiering;
 mod tls;
 mod vhost;
+mod webhook;
 mod witness;
 
 use std::{path::Path, process::Command};
@@ -65,14 +69,20 @@ pub(crate) enum Feature {
     Fairness(fairness::Args),
     /// Getting a deleted file back from a snapshot and from a backup of 1 TiB
     Files(files::Args),
+    /// Hints: the waiting of block traces during a modelled live restore, with and without them
+    Hints(hints::Args),
     /// `volume import` against `qemu-img convert` to the gateway
     Import(import::Args),
     /// Live migration: what moving a disk's lock adds to the guest's pause
     Handover(handover::Args),
+    /// Write latency with a slow system disk: the layout of `setup` against a hand-made one
+    Journal(journal::Args),
     /// A chunkserver with terabytes: start-up, memory, and the catalog's cost per read and write
     Large(large::Args),
     /// Limits: how closely a saturated volume keeps to them
     Limits(limits::Args),
+    /// Live restores: the first read of 1 TiB, and the whole restore against a plain one
+    LiveRestore(live_restore::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
     Migration(migration::Args),
     /// A FUSE mount against the gateway, and the pauses when its server is killed
@@ -105,6 +115,8 @@ pub(crate) enum Feature {
     Renewal(renewal::Args),
     /// vhost-user-blk against NBD: throughput, CPU time per request, and idle CPU use
     Vhost(vhost::Args),
+    /// Webhooks: the time from the death of a host to its notification
+    Webhook(webhook::Args),
     /// Two hosts and a witness: the pause when a machine is lost or the link breaks
     Witness(witness::Args),
 }
@@ -124,10 +136,13 @@ impl Feature {
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),
             Self::Files(args) => files::run(args),
+            Self::Hints(args) => hints::run(args),
             Self::Import(args) => import::run(args),
             Self::Handover(args) => handover::run(args),
+            Self::Journal(args) => journal::run(args),
             Self::Large(args) => large::run(args),
             Self::Limits(args) => limits::run(args),
+            Self::LiveRestore(args) => live_restore::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),
             Self::Policy(args) => policy::run(args),
@@ -144,6 +159,7 @@ impl Feature {
             Self::Tls(args) => tls::run(args),
             Self::Renewal(args) => renewal::run(args),
             Self::Vhost(args) => vhost::run(args),
+            Self::Webhook(args) => webhook::run(args),
             Self::Witness(args) => witness::run(args),
         }
     }

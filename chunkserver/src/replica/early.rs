@@ -41,6 +41,7 @@ impl<P> EarlyRequest<P> {
             | Action::Flush { .. }
             | Action::ReadSnapshot { .. }
             | Action::Locate(_)
+            | Action::Visits
             | Action::MapSnapshot { .. }
             | Action::Copy { .. }
             | Action::Extents { .. } => 0,

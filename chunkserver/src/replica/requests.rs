@@ -198,7 +198,8 @@ impl<P: Clone> RequestHandler<'_, P> {
             Action::ReadSnapshot { .. }
             | Action::MapSnapshot { .. }
             | Action::CopyUp { .. }
-            | Action::Locate(_) => {
+            | Action::Locate(_)
+            | Action::Visits => {
                 self.out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
             }
             Action::Write { extent, data } => {

@@ -135,6 +135,7 @@ pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {
         | Action::Flush { .. }
         | Action::ReadSnapshot { .. }
         | Action::Locate(_)
+        | Action::Visits
         | Action::MapSnapshot { .. }
         | Action::Copy { .. }
         | Action::Extents { .. } => 0,

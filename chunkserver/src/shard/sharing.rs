@@ -212,6 +212,7 @@ fn classify(action: &Action<Payload>) -> Option<(Direction, Extent)> {
         Action::Flush { .. }
         | Action::Extents { .. }
         | Action::Locate(_)
+        | Action::Visits
         | Action::MapSnapshot { .. }
         | Action::Copy { .. } => None,
     }

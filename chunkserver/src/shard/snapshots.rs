@@ -338,7 +338,7 @@ impl Snapshots {
     ) -> bool {
         let segment = request.segment;
         match request.action {
-            Action::Flush { .. } | Action::Locate(_) => false,
+            Action::Flush { .. } | Action::Locate(_) | Action::Visits => false,
             Action::Extents { extent } => {
                 self.kept.get(&segment).is_some_and(|k| k.state.is_clearing(extent))
             }

@@ -143,9 +143,10 @@ impl SegmentSnapshots {
             }
             // Only the state machine itself may write to the snapshot area.
             (Action::Copy { .. }, _) => refuse(Refusal::Invalid),
-            (Action::Flush { .. } | Action::Extents { .. } | Action::Locate(_), _) => {
-                GateDecision::Pass
-            }
+            (
+                Action::Flush { .. } | Action::Extents { .. } | Action::Locate(_) | Action::Visits,
+                _,
+            ) => GateDecision::Pass,
             (Action::Read { .. }, _) if self.passes_reads() => GateDecision::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
             (_, Loading::Wanted | Loading::Running) => GateDecision::Wait,

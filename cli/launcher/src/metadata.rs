@@ -99,6 +99,21 @@ impl Cluster {
         self.block_on(self.control().create_volume(request))
     }
 
+    /// Deletes a volume and frees its space.
+    ///
+    /// # Errors
+    ///
+    /// [`MetaError`], as while the volume is attached.
+    pub fn purge_volume(&self, name: &str) -> Result<(), MetaError> {
+        let request = rpc::DeleteVolumeRequest { name: name.to_owned(), ..Default::default() };
+        let id = self.block_on(self.control().delete_volume(request))?.id;
+        match self.block_on(self.control().purge_volume(rpc::PurgeVolumeRequest { id })) {
+            // The leader may have emptied the trash first.
+            Err(error) if error.code == tidewater_client::MetaCode::NotFound => Ok(()),
+            purged => purged.map(drop),
+        }
+    }
+
     /// The placed segments of a volume; at most the server's page, 4,096.
     ///
     /// # Errors

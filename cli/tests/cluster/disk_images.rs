@@ -17,7 +17,8 @@ use crate::{
 };
 
 pub(crate) const SECTION: &str = "Importing and exporting images";
-pub(crate) const MOVING_IN: [&str; 3] = ["From Ceph RBD", "From LVM", "From Longhorn"];
+pub(crate) const MOVING_IN: [&str; 4] =
+    ["With one restart", "From Ceph RBD", "From LVM", "From Longhorn"];
 const MIB: u64 = 1 << 20;
 const NO_VOLUMES: &str = r#"names=$(tidewater volume list -o name); test -z "$names""#;
 
@@ -400,7 +401,7 @@ fn the_commands_for_disk_images_in_the_guide_run() {
 }
 
 /// Detaches the loop device that the file `device` names, even after a failure.
-struct LoopDevice<'a>(&'a Shell);
+pub(crate) struct LoopDevice<'a>(pub(crate) &'a Shell);
 
 impl Drop for LoopDevice<'_> {
     fn drop(&mut self) {
@@ -464,10 +465,11 @@ fn the_commands_for_moving_in_run() {
     let stand_ins = r#"rbd() { if [ "$1" = export ]; then cat $(cat device); fi; }
         lvchange() { :; }
         kubectl() { while [ "$1" != -- ]; do shift; done; shift; "$@"; }"#;
-    for (title, volume) in MOVING_IN.into_iter().zip(["web", "db", "csi/notes"]) {
+    for (title, volume) in MOVING_IN.into_iter().zip(["shop", "web", "db", "csi/notes"]) {
         for command in section(title) {
             let command = command
                 .replace("20GiB", "20MiB")
+                .replace("/dev/rbd/rbd/shop@move", "$(cat device)")
                 .replace("/dev/vg0/db", "$(cat device)")
                 .replace("/dev/longhorn/VOLUME", "$(cat device)");
             site.shell.run(&format!("{stand_ins}\n{command}"));

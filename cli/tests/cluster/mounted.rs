@@ -51,7 +51,7 @@ impl Mounted {
         self.is_in_use = true;
     }
 
-    fn unmount(&mut self) {
+    pub(crate) fn unmount(&mut self) {
         run("umount", &[&self.point.to_string_lossy()]);
         self.is_in_use = false;
     }

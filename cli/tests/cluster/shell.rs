@@ -32,6 +32,17 @@ impl Background {
         self.0.id()
     }
 
+    /// Returns `None` while the process runs.
+    pub(crate) fn status(&mut self) -> Option<std::process::ExitStatus> {
+        self.0.try_wait().expect("a child")
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub(crate) fn kill(&mut self) {
+        let ended = self.0.kill().and_then(|()| self.0.wait());
+        eprintln!("ended: {ended:?}");
+    }
+
     /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn stop(mut self) -> std::process::ExitStatus {
         let pid = rustix::process::Pid::from_child(&self.0);
@@ -42,8 +53,7 @@ impl Background {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        let ended = self.0.kill().and_then(|()| self.0.wait());
-        eprintln!("ended: {ended:?}");
+        self.kill();
     }
 }
 

@@ -12,16 +12,21 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, Run};
 
 use crate::{
-    CONCURRENCY, Error, ErrorKind, History, Lock, Repository, Watcher, blocking,
-    format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest},
+    CONCURRENCY, Error, ErrorKind, History, Lock, Repository, Watcher,
+    format::{self, Backup, CHUNK_BYTES, HintsRef, INDEX_SPAN, Index, IndexRef, Manifest},
+    hints,
     repository::{
         SPARES, manifest_path, new_spare_path, object_directory, object_path, pending_path,
     },
+    scrub::{damage, sample::Sampled, stamps::Stamps},
     suspects,
 };
 
-/// How much of the repository's content a new backup relies on. It never relies on an object that
-/// [`verify`](crate::verify) has marked as damaged.
+/// Bounds the memory for the hashes of uploaded objects. Further ones count as reused.
+const WRITTEN_MAX: usize = 1 << 20;
+
+/// How much of the repository's content a new backup relies on. It never relies on an object that is marked as
+/// damaged, and falls back on [`Base::Nothing`] if a sample of the reused objects has damage.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Base {
@@ -124,27 +129,118 @@ struct Uploader<'a> {
     claimed: RefCell<HashSet<Hash>>,
     /// The directories of the objects that other processes wrote, and perhaps did not sync.
     reused: RefCell<BTreeSet<String>>,
+    /// The objects that this backup has uploaded.
+    written: RefCell<HashSet<Hash>>,
+    /// Whether the backup relies on an object that it has neither written nor read.
+    has_trusted: Cell<bool>,
+    read_bytes: Cell<u64>,
     added_bytes: Cell<u64>,
 }
 
+/// The indexes of a backup, or the damaged objects that it would have relied on.
+type Copied = Result<BTreeMap<u64, IndexRef>, HashSet<Hash>>;
+
 impl Uploader<'_> {
+    /// Stores the chunks of `device` that `base` lacks, and their indexes.
+    async fn copy(
+        &self,
+        device: &impl BlockDevice,
+        base: Base,
+        watch: Watcher<'_>,
+    ) -> Result<Copied, Error> {
+        let size_bytes = device.info().size_bytes;
+        let ChunksToRead(plan) = ChunksToRead::of(device, &base, watch).await?;
+        let planned = plan.values().map(BTreeSet::len).sum::<usize>();
+        let mut indexes = match base {
+            Base::Backup(earlier, _) => earlier.manifest.indexes,
+            Base::Objects | Base::Nothing => BTreeMap::new(),
+        };
+        self.has_trusted.set(!indexes.is_empty());
+        let mut done = 0_usize;
+        for (number, positions) in plan {
+            let mut index = Index::new();
+            if let Some(earlier) = indexes.remove(&number) {
+                match damage::index(self.lock.repository, earlier.hash).await? {
+                    Some(entries) => index = entries,
+                    None => return Ok(Err([earlier.hash].into())),
+                }
+            }
+            let range = |position| format::chunk_range(size_bytes, number, position);
+            let copy = |position| async move {
+                let (offset, len) = range(position);
+                let hash = self.store(device.read_at(offset, len as u32).await?).await?;
+                Ok::<_, Error>((position, hash))
+            };
+            let positions = positions.into_iter().map(u64::from);
+            let mut copied = stream::iter(positions).map(copy).buffer_unordered(CONCURRENCY);
+            while let Some((position, hash)) = copied.try_next().await? {
+                index.remove(&position);
+                index.extend(hash.map(|hash| (position, hash)));
+                self.read_bytes.update(|read| read + range(position).1);
+                done += 1;
+                watch(done as f64 / planned as f64)?;
+            }
+            let data_bytes = index.keys().map(|&position| range(position).1).sum();
+            let hash = self.store(format::encode_index(&index).into()).await?;
+            indexes.extend(hash.map(|hash| (number, IndexRef { hash, data_bytes })));
+            self.claimed.borrow_mut().clear();
+        }
+        Ok(Ok(indexes))
+    }
+
+    /// Like [`Self::copy`], but then reads a sample of the reused objects. After any damage, checks and repairs them all.
+    async fn copy_checked(
+        &mut self,
+        device: &impl BlockDevice,
+        base: Base,
+        history: &mut History,
+        watch: Watcher<'_>,
+    ) -> Result<BTreeMap<u64, IndexRef>, Error> {
+        let repository = self.lock.repository;
+        let damaged = match self.copy(device, base, watch).await? {
+            Ok(indexes) if !self.has_trusted.get() => return Ok(indexes),
+            Ok(indexes) => {
+                let written = self.written.get_mut();
+                match history.cursor().sample(repository, &indexes, written, watch).await? {
+                    Sampled::Damaged(damaged) => damaged,
+                    sampled => {
+                        self.has_trusted.set(matches!(sampled, Sampled::Part));
+                        return Ok(indexes);
+                    }
+                }
+            }
+            Err(damaged) => damaged,
+        };
+        // The marks outlast a failure of the repair. Without space for them, the repair may still succeed.
+        suspects::mark(repository, damaged.clone()).await.ok();
+        self.suspects.extend(damaged);
+        self.distrusts = true;
+        let copied = self.copy(device, Base::Nothing, watch).await?;
+        Ok(copied.expect("a backup without a base reads no index"))
+    }
+
     /// Stores `data` unless the repository has it. Returns `None` for zeroes, which are not stored.
     async fn store(&self, data: Bytes) -> Result<Option<Hash>, Error> {
-        let content = data.clone();
-        let cipher = self.lock.repository.cipher.clone();
-        let hash = blocking(move || content.iter().any(|&b| b != 0).then(|| cipher.hash(&content)));
-        let Some(hash) = hash.await else { return Ok(None) };
+        let repository = self.lock.repository;
+        let Some(hash) = repository.hash_of(data.clone()).await else { return Ok(None) };
         let is_new = self.claimed.borrow_mut().insert(hash);
         if !is_new {
             return Ok(Some(hash));
         }
         let path = object_path(hash);
+        let mut needs_spare = self.lock.is_condemned(&path);
         if self.is_stored(&path, hash).await? {
             self.reused.borrow_mut().insert(object_directory(hash));
-        } else {
-            self.upload(&path, data.clone()).await?;
+        } else if let Err(error) = self.upload(&path, data.clone()).await {
+            // Some servers forbid overwriting a retained object, even a corrupt one.
+            if error.kind != ErrorKind::Refused || !repository.store.exists(&path).await? {
+                return Err(error);
+            }
+            needs_spare = true;
+        } else if self.written.borrow().len() < WRITTEN_MAX {
+            self.written.borrow_mut().insert(hash);
         }
-        if self.lock.is_condemned(&path) && !self.has_spare(hash).await? {
+        if needs_spare && !self.has_spare(hash).await? {
             self.upload(&new_spare_path(hash), data).await?;
         }
         if self.suspects.contains(&hash) {
@@ -154,18 +250,17 @@ impl Uploader<'_> {
     }
 
     async fn upload(&self, path: &str, data: Bytes) -> Result<(), Error> {
-        let cipher = self.lock.repository.cipher.clone();
-        let name = path.to_owned();
-        let stored =
-            blocking(move || format::compress(&data).map(|frame| cipher.seal(&name, frame))).await;
-        let stored = stored.map_err(|e| Error::storage(format!("cannot compress {path}: {e}")))?;
-        self.added_bytes.update(|added| added + stored.len() as u64);
-        self.lock.repository.store.put(path, stored).await
+        let stored_bytes = self.lock.repository.put_object(path, data).await?;
+        self.added_bytes.update(|added| added + stored_bytes);
+        Ok(())
     }
 
     async fn is_stored(&self, path: &str, hash: Hash) -> Result<bool, Error> {
         if !self.distrusts && !self.suspects.contains(&hash) {
-            return self.lock.repository.store.exists(path).await;
+            let exists = self.lock.repository.store.exists(path).await?;
+            self.has_trusted
+                .update(|before| before || exists && !self.written.borrow().contains(&hash));
+            return Ok(exists);
         }
         match self.lock.repository.object_at(path, hash).await {
             Err(error) if error.kind == ErrorKind::Damaged => Ok(false),
@@ -214,7 +309,7 @@ pub async fn create(
 pub async fn create_stored(
     lock: &Lock<'_>,
     device: &impl BlockDevice,
-    history: History,
+    mut history: History,
     base: Base,
     watch: Watcher<'_>,
 ) -> Result<Backup, Error> {
@@ -230,48 +325,27 @@ pub async fn create_stored(
     };
     let suspects = suspects::list(repository).await?;
     let base = base.avoiding(repository, &suspects, watch).await?;
-    let ChunksToRead(plan) = ChunksToRead::of(device, &base, watch).await?;
-    let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
-    let distrusts = matches!(base, Base::Nothing);
-    let uploader = &Uploader {
+    let started_ms = crate::now_ms();
+    let stamps = Stamps::before_backup(repository).await?;
+    let mut uploader = Uploader {
         lock,
-        distrusts,
+        distrusts: matches!(base, Base::Nothing),
         suspects,
         repaired: RefCell::default(),
         reused: RefCell::default(),
         claimed: RefCell::default(),
+        written: RefCell::default(),
+        has_trusted: Cell::new(false),
+        read_bytes: Cell::new(0),
         added_bytes: Cell::new(0),
     };
-    let mut indexes = match base {
-        Base::Backup(earlier, _) => earlier.manifest.indexes,
-        Base::Objects | Base::Nothing => BTreeMap::new(),
-    };
-    let mut read_bytes = 0_u64;
-    for (number, positions) in plan {
-        let mut index = match indexes.remove(&number) {
-            Some(earlier) => repository.index(earlier.hash).await.map_err(|failure| {
-                failure.hint("--full creates a backup that does not depend on earlier ones")
-            })?,
-            None => Index::new(),
-        };
-        let range = |position| format::chunk_range(size_bytes, number, position);
-        let copy = |position| async move {
-            let (offset, len) = range(position);
-            let hash = uploader.store(device.read_at(offset, len as u32).await?).await?;
-            Ok::<_, Error>((position, hash))
-        };
-        let positions = positions.into_iter().map(u64::from);
-        let mut copied = stream::iter(positions).map(copy).buffer_unordered(CONCURRENCY);
-        while let Some((position, hash)) = copied.try_next().await? {
-            index.remove(&position);
-            index.extend(hash.map(|hash| (position, hash)));
-            read_bytes += range(position).1;
-            watch(read_bytes as f64 / planned_bytes as f64)?;
-        }
-        let data_bytes = index.keys().map(|&position| range(position).1).sum();
-        let hash = uploader.store(format::encode_index(&index).into()).await?;
-        indexes.extend(hash.map(|hash| (number, IndexRef { hash, data_bytes })));
-        uploader.claimed.borrow_mut().clear();
+    let indexes = Box::pin(uploader.copy_checked(device, base, &mut history, watch)).await?;
+    let verified_ms =
+        if uploader.has_trusted.get() { stamps.verified_ms() } else { Some(started_ms) };
+    let mut hints = None;
+    if indexes.values().map(|index| index.data_bytes).sum::<u64>() >= hints::DATA_BYTES_MIN {
+        // A backup is complete without hints, so a failure to store them does not fail it.
+        hints = uploader.store(hints::encode(&history.hints).into()).await.unwrap_or_default();
     }
     uploader.sync_reused().await?;
     suspects::clear(repository, uploader.repaired.take()).await;
@@ -283,9 +357,11 @@ pub async fn create_stored(
         sequence,
         created_ms: crate::now_ms(),
         size_bytes,
-        read_bytes,
+        verified_ms,
+        read_bytes: uploader.read_bytes.get(),
         added_bytes: uploader.added_bytes.get(),
         indexes,
+        hints: hints.map(HintsRef),
     };
     let (id, stored) = manifest.encode(&repository.cipher);
     let backup = Backup { id, manifest };

@@ -36,9 +36,11 @@ impl Repository {
             sequence: 0,
             created_ms: 0,
             size_bytes: CHUNK_BYTES,
+            verified_ms: None,
             read_bytes: 0,
             added_bytes: 0,
             indexes: BTreeMap::from([(0, missing)]),
+            hints: None,
         };
         let (id, stored) = fence.encode(&self.cipher);
         let path = manifest_path(&id);

@@ -96,6 +96,10 @@ pub(crate) struct IndexRef {
     pub(crate) data_bytes: u64,
 }
 
+/// A manifest's reference to its hints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HintsRef(#[serde(with = "hex")] pub(crate) Hash);
+
 /// Describes an entire volume at one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -112,12 +116,19 @@ pub struct Manifest {
     pub created_ms: u64,
     /// The volume's size.
     pub size_bytes: u64,
+    /// When the backup was created, each of its objects had been read or written intact since this Unix time in
+    /// milliseconds. [`Repository::integrity`](crate::Repository::integrity) also knows the later checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_ms: Option<u64>,
     /// Bytes read from the snapshot.
     pub read_bytes: u64,
     /// Compressed size of the objects that this backup added.
     pub added_bytes: u64,
     /// By offset in GiB. A GiB without data has no index.
     pub(crate) indexes: BTreeMap<u64, IndexRef>,
+    /// The object that holds the [hints](crate::hints).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hints: Option<HintsRef>,
 }
 
 /// A complete backup.
@@ -148,6 +159,12 @@ impl Source {
 }
 
 impl Backup {
+    /// Whether the backup read all of the volume's data, although the repository had an earlier backup of it.
+    pub fn has_read_everything_again(&self) -> bool {
+        let manifest = &self.manifest;
+        manifest.sequence > 1 && manifest.read_bytes >= manifest.data_bytes().max(1)
+    }
+
     pub(crate) fn volume_key(&self) -> VolumeKey<'_> {
         self.manifest.source.volume_key()
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Backup, CONCURRENCY, Error, ErrorKind, Lock, Repository, Source, format,
     repository::{MANIFESTS, pending_path},
+    scrub::sample::Cursor,
     store::{BATCH_MAX, file_name},
 };
 
@@ -26,6 +27,8 @@ struct Record {
     snapshot_id: u64,
     /// Backup ids by snapshot id. The backups may have been pruned, or never completed.
     bases: BTreeMap<u64, String>,
+    #[serde(default)]
+    cursor: Cursor,
 }
 
 impl Record {
@@ -45,6 +48,8 @@ impl Record {
 #[derive(Debug)]
 pub struct History {
     pub(crate) source: Source,
+    /// The chunks that the volume has visited most.
+    pub(crate) hints: Vec<u32>,
     record: Record,
     /// Whether the volume has no record, and so may have backups from a release that wrote none.
     is_unrecorded: bool,
@@ -87,7 +92,13 @@ impl History {
             }
             None => {}
         }
-        Ok(Self { source, record, is_unrecorded: stored.is_none() })
+        Ok(Self { source, hints: Vec::new(), record, is_unrecorded: stored.is_none() })
+    }
+
+    /// Takes the numbers of the 1 MiB chunks that the volume has visited most, most visited first. The backup stores
+    /// them as its [hints](Repository::hints).
+    pub fn observe_visits(&mut self, chunks: Vec<u32>) {
+        self.hints = chunks;
     }
 
     /// Takes a bound on the cluster's log index, obtained after [`Self::read`]. Snapshot ids are log indexes, so a
@@ -149,6 +160,11 @@ impl History {
     /// Forgets the bases whose snapshots are not in `snapshots`, which bounds the record's size.
     pub fn retain(&mut self, snapshots: &BTreeMap<u64, u64>) {
         self.record.bases.retain(|id, _| snapshots.contains_key(id));
+    }
+
+    /// The progress of the volume's samples, which is stored together with the new backup.
+    pub(crate) fn cursor(&mut self) -> &mut Cursor {
+        &mut self.record.cursor
     }
 
     /// The generation and the sequence number of the new backup.

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
 use crate::{
-    Backup, CONCURRENCY, Catalog, Error, Lock, Repository, Watcher,
+    Backup, CONCURRENCY, Catalog, Error, ErrorKind, Lock, Repository, Selection, Watcher,
     history::HISTORIES,
     keys::{self, KEYS},
     lock::being_restored,
@@ -15,6 +15,7 @@ use crate::{
         MANIFESTS, MARKER, OBJECTS, hash_at, manifest_path, pending_path, released_path,
         revoked_path,
     },
+    scrub::{damage::Damaged, last_good},
     store::{BATCH_MAX, Directory},
     suspects,
 };
@@ -41,72 +42,126 @@ pub struct Pruned {
     /// The selected backups that were kept because they are mounted or being restored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub spared_backups: Vec<String>,
+    /// The selected backups that were kept because the newer ones are damaged.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub last_good_backups: Vec<String>,
+    /// Whether the repository had damaged objects before the prune.
+    #[serde(skip)]
+    pub had_damage: bool,
 }
 
-/// Removes the backups in `removed` and all garbage. `catalog` must have been read under the lock. Without a lock, only
-/// reports what it would remove.
+/// The files in the object directories.
+#[derive(Default)]
+struct Listing {
+    /// The objects that have a file which is not empty.
+    stored: HashSet<Hash>,
+    /// The hash, path and size of the files that the kept backups do not need.
+    garbage: Vec<(Hash, String, u64)>,
+    temporary: Vec<String>,
+}
+
+impl Listing {
+    async fn read(
+        repository: &Repository,
+        live: &HashSet<Hash>,
+        watch: Watcher<'_>,
+    ) -> Result<Self, Error> {
+        let mut listing = Self::default();
+        let scan = repository.store.scan(OBJECTS, |files| {
+            for file in files {
+                if Directory::temporary_for(&file.path).and_then(hash_at).is_some() {
+                    listing.temporary.push(file.path);
+                } else if let Some(hash) = hash_at(&file.path) {
+                    listing.stored.extend((file.bytes > 0).then_some(hash));
+                    if !live.contains(&hash) {
+                        listing.garbage.push((hash, file.path, file.bytes));
+                    }
+                }
+            }
+            watch(0.5)
+        });
+        scan.await?;
+        Ok(listing)
+    }
+}
+
+/// Removes the selected backups and all garbage, but keeps the last good backup of a volume unless it is named.
+/// `catalog` must have been read under the lock. Without a lock, only reports what it would remove.
 pub async fn prune(
     repository: &Repository,
     lock: Option<&Lock<'_>>,
     mut catalog: Catalog,
-    removed: Vec<String>,
+    selection: impl Into<Selection>,
     watch: Watcher<'_>,
 ) -> Result<Pruned, Error> {
+    let Selection { removed, named, .. } = selection.into();
     let mut removed: BTreeSet<_> = removed.into_iter().collect();
     let kept = catalog.backups.iter().filter(|backup| !removed.contains(&backup.id));
     let mut live = HashSet::new();
-    add_references(repository, kept, &mut live, watch).await?;
+    add_references(repository, lock, kept, &mut live, watch).await?;
+    let Listing { stored, mut garbage, temporary } =
+        Listing::read(repository, &live, watch).await?;
     let mut pruned = Pruned { dry_run: lock.is_none(), ..Pruned::default() };
+
+    let expired = removed.iter().filter(|id| !named.contains(id)).cloned().collect();
+    let mut found =
+        last_good::check_successors(repository, &catalog, &expired, &|_| watch(0.5)).await?;
+    found.extend(live.difference(&stored));
+    let mut marks = suspects::list(repository).await?;
+    if lock.is_some() {
+        // A full repository has no space for marks, and must be pruned all the more.
+        suspects::mark(repository, &found - &marks).await.ok();
+    }
+    marks.extend(found);
+    pruned.had_damage = !marks.is_empty();
+    let mut last_good = BTreeSet::new();
+    if pruned.had_damage && !expired.is_empty() {
+        let is_damaged = |hash: &Hash| marks.contains(hash) || !stored.contains(hash);
+        let damaged =
+            Damaged::matching(repository, &catalog.backups, is_damaged, &|_| watch(0.5)).await?;
+        last_good = last_good::select(&catalog, &damaged, &named);
+        last_good.retain(|id| removed.remove(id));
+    }
+    drop(stored);
+
     // This comes as late as possible, because a restore may have begun while the references were read.
     let mut spared = being_restored(repository, lock).await?;
     spared.retain(|id| removed.remove(id));
-    let backups = catalog.backups.iter().filter(|backup| spared.contains(&backup.id));
-    add_references(repository, backups, &mut live, &|_| watch(0.5)).await?;
+    let backups =
+        catalog.backups.iter().filter(|b| spared.contains(&b.id) || last_good.contains(&b.id));
+    add_references(repository, lock, backups, &mut live, &|_| watch(0.5)).await?;
     pruned.spared_backups = spared.into_iter().collect();
+    pruned.last_good_backups = last_good.into_iter().collect();
     check_readable(&mut catalog, &removed)?;
     if let Some(lock) = lock {
         let retained = remove_manifests(lock, &catalog, &removed).await?;
         removed.retain(|id| !retained.contains(id));
         check_readable(&mut catalog, &removed)?;
         let backups = catalog.backups.iter().filter(|backup| retained.contains(&backup.id));
-        add_references(repository, backups, &mut live, &|_| watch(0.5)).await?;
+        add_references(repository, Some(lock), backups, &mut live, &|_| watch(0.5)).await?;
         pruned.retained_backups = retained.into_iter().collect();
         remove_leftovers(lock, &catalog).await?;
     }
     pruned.kept_backups = catalog.backups.iter().filter(|b| !removed.contains(&b.id)).count();
     pruned.removed_backups = removed.into_iter().collect();
 
-    let mut garbage = Vec::new();
-    let mut temporary = Vec::new();
-    let scan = repository.store.scan(OBJECTS, |files| {
-        for file in files {
-            if Directory::temporary_for(&file.path).and_then(hash_at).is_some() {
-                temporary.push(file.path);
-            } else if hash_at(&file.path).is_some_and(|hash| !live.contains(&hash)) {
-                garbage.push((file.path, file.bytes));
-            }
-        }
-        watch(0.5)
-    });
-    scan.await?;
+    garbage.retain(|(hash, ..)| !live.contains(hash));
     pruned.removed_objects = garbage.len();
-    pruned.freed_bytes = garbage.iter().map(|(_, bytes)| bytes).sum();
+    pruned.freed_bytes = garbage.iter().map(|(.., bytes)| bytes).sum();
     let Some(lock) = lock else { return Ok(pruned) };
     if !temporary.is_empty() {
         lock.check().await?;
     }
     delete_all(repository, &temporary).await?;
-    let mut obsolete_marks = suspects::list(repository).await?;
+    let mut obsolete_marks = marks;
     obsolete_marks.retain(|hash| !live.contains(hash));
     for (number, batch) in garbage.chunks(BATCH_MAX).enumerate() {
         watch(0.5 + 0.5 * (number * BATCH_MAX) as f64 / garbage.len() as f64)?;
-        let paths: Vec<_> = batch.iter().map(|(path, _)| path.clone()).collect();
+        let paths: Vec<_> = batch.iter().map(|(_, path, _)| path.clone()).collect();
         let retained: HashSet<_> = lock.delete_objects(&paths).await?.into_iter().collect();
-        // A later backup could reuse an object that the server retains.
-        for hash in retained.iter().filter_map(|path| hash_at(path)) {
-            obsolete_marks.remove(&hash);
-        }
-        for (_, bytes) in batch.iter().filter(|(path, _)| retained.contains(path)) {
+        for (hash, _, bytes) in batch.iter().filter(|(_, path, _)| retained.contains(path)) {
+            // A later backup could reuse an object that the server retains.
+            obsolete_marks.remove(hash);
             pruned.retained_objects += 1;
             pruned.removed_objects -= 1;
             pruned.freed_bytes -= bytes;
@@ -122,20 +177,30 @@ fn check_readable(catalog: &mut Catalog, removed: &BTreeSet<String>) -> Result<(
     remaining.map_or(Ok(()), |position| Err(catalog.damaged.swap_remove(position).1))
 }
 
-/// Adds every object that `backups` need to `live`.
+/// Adds every object that `backups` need to `live`. Fails at a damaged index, and with a lock marks it for repair.
 async fn add_references<'a>(
     repository: &Repository,
+    lock: Option<&Lock<'_>>,
     backups: impl Iterator<Item = &'a Backup>,
     live: &mut HashSet<Hash>,
     watch: Watcher<'_>,
 ) -> Result<(), Error> {
-    let indexes = backups.flat_map(|backup| backup.manifest.indexes.values());
-    let indexes: HashSet<_> = indexes.map(|index| index.hash).collect();
+    let mut indexes = HashSet::new();
+    for Backup { manifest, .. } in backups {
+        indexes.extend(manifest.indexes.values().map(|index| index.hash));
+        live.extend(manifest.hints.map(|hints| hints.0));
+    }
     live.extend(&indexes);
     let mut done = 0_usize;
     let total = indexes.len();
-    let mut read =
-        stream::iter(indexes).map(|hash| repository.index(hash)).buffer_unordered(CONCURRENCY);
+    let read = |hash| async move {
+        let index = repository.index(hash).await;
+        if lock.is_some() && index.as_ref().is_err_and(|error| error.kind == ErrorKind::Damaged) {
+            suspects::mark(repository, [hash].into()).await.ok();
+        }
+        index
+    };
+    let mut read = stream::iter(indexes).map(read).buffer_unordered(CONCURRENCY);
     while let Some(index) = read.try_next().await? {
         live.extend(index.into_values());
         done += 1;

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `ownership`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
 //! | `router`, `direct` | deliver one request, with the decisions of [`crate::retry`], or read it from a local disk |
+//! | `missing` | asks the job of a live restore for the chunks that the volume lacks |
 //! | `attach`, `inherit` | the session, and the layers of a snapshot or clone |
 //! | `encrypted` | encrypts and decrypts the operations of the top layer |
 //! | `volume`, `open` | operations, flushing and closing; opening a volume with its ancestors |
@@ -27,6 +28,7 @@ mod links;
 mod list;
 mod lock;
 mod map;
+mod missing;
 mod open;
 mod ownership;
 mod process;
@@ -47,6 +49,7 @@ mod tests;
 mod unfenced;
 mod unflushed;
 mod view;
+mod visits;
 mod volume;
 mod waits;
 mod watchdog;

@@ -495,6 +495,7 @@ pub(super) fn class(ask: &Ask<Payload>) -> Class {
         | Ask::Extents { .. }
         | Ask::ReadSnapshot { .. }
         | Ask::Locate(_)
+        | Ask::Visits
         | Ask::MapSnapshot { .. } => Class::Read,
         Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } | Ask::Copy { .. } => {
             Class::Write

@@ -228,7 +228,9 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
             | Action::CopyUp { data, .. } => Some(data),
             Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } => None,
             Action::Read { .. } | Action::Zero { .. } | Action::Copy { .. } => None,
-            Action::Extents { .. } | Action::Flush { .. } | Action::Locate(_) => None,
+            Action::Extents { .. } | Action::Flush { .. } | Action::Locate(_) | Action::Visits => {
+                None
+            }
         },
         Frame::Reply { reply: Reply::Data(data), .. } => Some(data),
         Frame::Peer(wire) => match &mut wire.message {

@@ -432,6 +432,9 @@ pub enum Action<P> {
     /// Asks a local primary where blocks lie on its disks, and for a lease on those locations. Only for servers that
     /// have announced [`FEATURE_LOCATE`](crate::header::FEATURE_LOCATE).
     Locate(Box<rpc::LocateRequest>),
+    /// Asks how often each chunk of the segment has been visited. Only in a cluster that has reached
+    /// [`RELEASE_0_5`](crate::feature_level::RELEASE_0_5), because an earlier server would close the connection.
+    Visits,
 }
 
 /// Answer to a [`Request`].
@@ -459,6 +462,8 @@ pub enum Reply {
     Refused(Refusal),
     /// The answer to [`Action::Locate`].
     Located(Box<rpc::LocateReply>),
+    /// The answer to [`Action::Visits`]: each visited chunk, and its decayed visits in sixteenths.
+    Visits(Vec<(u16, u16)>),
 }
 
 /// The reason a request failed. Except for `Lost` and `Failed`, this attempt was not applied. An earlier

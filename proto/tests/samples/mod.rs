@@ -222,6 +222,7 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
     let chunks =
         vec![rpc::ChunkLocation { slot: 7, sums: vec![1; 16].into(), ..Default::default() }];
     frames.push(reply(Reply::Located(Box::new(rpc::LocateReply { chunks, ..Default::default() }))));
+    frames.extend([request(Action::Visits), reply(Reply::Visits(vec![(0, 16), (1_023, 65_535)]))]);
     frames
 }
 

@@ -547,6 +547,7 @@ impl World {
             | Reply::Extents(_)
             | Reply::Inherited
             | Reply::Located(_)
+            | Reply::Visits(_)
             | Reply::InheritedEdges
             | Reply::PartlyInherited(_) => Answer::Other,
         };

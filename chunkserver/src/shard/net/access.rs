@@ -99,6 +99,7 @@ impl Permit {
             | Action::Extents { .. }
             | Action::ReadSnapshot { .. }
             | Action::Locate(_)
+            | Action::Visits
             | Action::MapSnapshot { .. }
             | Action::Flush { .. } => &mut grants.read,
             Action::Write { .. }

@@ -237,6 +237,11 @@ impl Shard {
         }
         let kind = match &request.action {
             Action::Locate(asked) => return self.locate_request(client, id, &request, asked),
+            Action::Visits => {
+                let reply = self.visits(request.segment);
+                outlet.send(&Frame::Reply { id, reply });
+                return;
+            }
             Action::Read { .. }
             | Action::Extents { .. }
             | Action::ReadSnapshot { .. }
@@ -367,11 +372,24 @@ impl Shard {
             self.announce_room();
             return self.events.push(ShardEvent::Request(replica, id, request));
         }
-        let refusal = match self.replicas.records.get(&segment) {
+        self.reply(id, Reply::Refused(self.redirect(segment)));
+    }
+
+    /// The refusal of a request for a segment that has no replica here.
+    fn redirect(&self, segment: SegmentId) -> Refusal {
+        match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
             None => Refusal::NotPrimary,
-        };
-        self.reply(id, Reply::Refused(refusal));
+        }
+    }
+
+    /// Any replica answers, because the counts are advisory and a primary shares them.
+    fn visits(&self, segment: SegmentId) -> Reply {
+        if self.replicas.by_segment.contains_key(&segment) {
+            Reply::Visits(self.tiering.visits(segment, self.local.now()))
+        } else {
+            Reply::Refused(self.redirect(segment))
+        }
     }
 
     /// Updates a write to the current epoch, if this primary has served without interruption since the write's epoch (rule 1).
@@ -414,7 +432,7 @@ impl Shard {
                 sound(*extent, expect)?;
                 sound(*extent, data)
             }
-            Action::Flush { .. } | Action::Locate(_) => Ok(()),
+            Action::Flush { .. } | Action::Locate(_) | Action::Visits => Ok(()),
             Action::Copy { .. } => Err(Refusal::Invalid),
         }
     }
@@ -502,6 +520,7 @@ pub(in crate::shard) fn fresh_chunks(
         | Action::MapSnapshot { .. }
         | Action::CopyUp { .. }
         | Action::Locate(_)
+        | Action::Visits
         | Action::Extents { .. } => 0..0,
     };
     chunks.filter(|&chunk| !contents.holds(replica, chunk)).collect()

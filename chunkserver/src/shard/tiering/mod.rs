@@ -132,6 +132,11 @@ impl Tiering {
         hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
 
+    /// See [`ShardTiering::visits`].
+    pub(super) fn visits(&self, segment: SegmentId, now: Time) -> Vec<(u16, u16)> {
+        self.policy.visits(key(segment), Duration::from_micros(now.0)).collect()
+    }
+
     /// Records a client request.
     pub(super) fn requested(
         &mut self,

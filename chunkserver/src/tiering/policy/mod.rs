@@ -590,6 +590,16 @@ impl ShardTiering {
         records.iter().filter(is_frequent).map(|heat| heat.chunk)
     }
 
+    /// Each visited chunk of a segment, and its decayed visits in sixteenths.
+    pub fn visits(&self, segment: SegmentKey, time: Duration) -> impl Iterator<Item = (u16, u16)> {
+        let records = self.table.0.get(&segment).map_or(&[][..], |s| &s.0);
+        let count = move |mut heat: Heat| {
+            heat.advance(ticks(time), 0.0, 0.0);
+            (heat.chunk, heat.visits)
+        };
+        records.iter().copied().map(count).filter(|&(_, visits)| visits > 0)
+    }
+
     /// Each volume's summary as of the last survey.
     pub fn census(&self) -> impl Iterator<Item = (u64, &Census)> {
         self.volumes.iter().map(|(&id, volume)| (id, &volume.census))

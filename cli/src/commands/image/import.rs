@@ -1,4 +1,4 @@
-//! `volume import`. The volume gets its name only once it is complete.
+//! `volume import`. Unless the import is [live](super::live), the volume gets its name only once it is complete.
 
 use std::{
     cell::Cell,
@@ -20,9 +20,10 @@ use super::{
     format::Format,
     input::{Input, STDIN},
     length::{self, LengthArgs},
+    live::{self, LiveArgs},
     qemu::Image,
     raw::{self, Piece},
-    unpack::{Unpacked, unpack},
+    unpack::{Unpacked, packing_of, unpack},
 };
 use crate::{
     commands::{
@@ -72,6 +73,8 @@ pub(crate) struct Args {
     durability: DurabilityArg,
     #[command(flatten)]
     key: KeyArgs,
+    #[command(flatten)]
+    live: LiveArgs,
 }
 
 /// What copies the data.
@@ -83,9 +86,25 @@ enum Copier {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let path = if args.file == Path::new("-") { Path::new(STDIN) } else { &args.file };
     let unreadable = |error| file_failure("read", path, &error);
-    let encryption = args.key.secret()?.map_or(Encryption::None, Encryption::New);
+    let secret = args.key.secret()?;
+    if args.live.is_set() && secret.is_some() {
+        return Err(Failure::new(
+            Code::Usage,
+            "a live import cannot encrypt, and would store plaintext",
+        )
+        .hint("omit --live to import into an encrypted volume"));
+    }
+    if args.live.resume {
+        return Box::pin(live::resume(context, args.live, path, &args.name)).await;
+    }
+    let encryption = secret.map_or(Encryption::None, Encryption::New);
     new_volume::check_free(&context.cluster, &args.name).await?;
     let (input, guard) = Input::open(path)?;
+    // Refuse these before any time is spent on unpacking them.
+    let is_packed = args.format != Some(Format::Raw) && packing_of(&input.head).is_some();
+    if args.live.live && (is_packed || input.size_bytes().is_none()) {
+        return Err(live::not_raw(path));
+    }
     let Unpacked { input, format, was_packed } =
         unpack(path, input, args.format, args.disk.as_deref())?;
     let implied_bytes = length::implied_bytes(&input.head);
@@ -97,6 +116,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             None => args.length.admit_raw_pipe(path)?,
         }
         (input.size_bytes(), input.allocated_bytes(), Copier::Raw(input))
+    } else if args.live.live {
+        return Err(live::not_raw(path));
     } else {
         let image = Image::new(path, input, format, was_packed)?;
         let (size, allocated) = Box::pin(image.inspect(args.follow_backing, args.length)).await?;
@@ -112,6 +133,28 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         return Err(too_large(size_bytes));
     }
     let data_bytes = if args.no_reserve { 0 } else { allocated_bytes };
+    let replicas = match args.replicas {
+        Some(replicas) => replicas,
+        None => context.cluster.default_replicas().await?,
+    };
+    let request = rpc::CreateVolumeRequest {
+        name: args.name.clone(),
+        size_bytes,
+        replicas: args.replicas.unwrap_or_default(),
+        durability: rpc::Durability::from(args.durability).into(),
+    };
+    volume::warn_of_few_hosts(context, replicas).await;
+    let source = match source {
+        Copier::Raw(input) if args.live.live => {
+            let image = args.live.source(path, input, data_bytes)?;
+            let begun = live::begin(context, request, &image).await;
+            let created = begun.map_err(|error| {
+                explain(SnapshotError::from(error).into(), &args.name, data_bytes)
+            })?;
+            return Box::pin(live::copy(context, &created, image)).await;
+        }
+        source => source,
+    };
     let copy = async |volume: &Volume, report: &dyn Fn(u64)| {
         let progress = Progress::start("importing");
         let watch = |done: f64| {
@@ -144,17 +187,6 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         let copied = interrupt::or_interrupted(Box::pin(copy(volume, report))).await;
         copied.and_then(|()| guard.check_unchanged(path)).map_err(ImportError::Copy)
     };
-    let replicas = match args.replicas {
-        Some(replicas) => replicas,
-        None => context.cluster.default_replicas().await?,
-    };
-    let request = rpc::CreateVolumeRequest {
-        name: args.name.clone(),
-        size_bytes,
-        replicas: args.replicas.unwrap_or_default(),
-        durability: rpc::Durability::from(args.durability).into(),
-    };
-    volume::warn_of_few_hosts(context, replicas).await;
     interrupt::defer();
     let imported =
         Box::pin(context.cluster.import_volume_with(request, encryption, data_bytes, fill)).await;

@@ -8,10 +8,13 @@ mod format;
 pub(super) mod import;
 mod input;
 mod length;
+mod live;
+mod live_source;
 mod manifest;
 mod qcow2;
 mod qemu;
 mod raw;
+mod sharing;
 mod unpack;
 mod users;
 

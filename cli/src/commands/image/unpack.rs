@@ -86,12 +86,7 @@ pub(super) fn unpack(
     let mut layers = 0;
     // Each iteration removes one layer.
     while stated != Some(Format::Raw) {
-        let compression = compression_of(&input.head);
-        let Some(packing) =
-            compression.map(|one| one.program).or(has(&input.head, 257, b"ustar").then_some("tar"))
-        else {
-            break;
-        };
+        let Some(packing) = packing_of(&input.head) else { break };
         // A guest can write any header to its raw disk.
         if input.is_device() || Format::of_extension(&name) == Some(Format::Raw) {
             return Err(unsuitable(path, format!("should be raw, but is in {packing} format"))
@@ -101,7 +96,7 @@ pub(super) fn unpack(
         if layers > LAYERS_MAX {
             return Err(unsuitable(path, "is packed too many times").hint("unpack it first"));
         }
-        if let Some(compression) = compression {
+        if let Some(compression) = compression_of(&input.head) {
             name = without_compression(&name);
             input = Input::of_stream(Box::new(Decompressor::start(compression, input)?))
                 .map_err(unreadable)?;
@@ -129,6 +124,11 @@ pub(super) fn unpack(
     let format =
         stated.map_or_else(|| Format::detect(path, (&input.head, &input.tail), expected), Ok)?;
     Ok(Unpacked { input, format, was_packed })
+}
+
+/// Names the compression or the archive format of a file that starts with `head`.
+pub(super) fn packing_of(head: &[u8]) -> Option<&'static str> {
+    compression_of(head).map(|one| one.program).or(has(head, 257, b"ustar").then_some("tar"))
 }
 
 fn compression_of(head: &[u8]) -> Option<&'static Compression> {

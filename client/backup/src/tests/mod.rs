@@ -5,9 +5,12 @@ mod keys;
 mod locks;
 mod mock;
 mod order;
+mod owners;
 mod policy;
 mod reader;
 mod s3;
+mod scrub;
+mod settings;
 mod standby;
 mod suspects;
 
@@ -20,7 +23,7 @@ use tidewater_client::{BlockDevice, BlockDeviceExt as _, MemDevice};
 
 use crate::{
     Access, Backup, Base, Error, ErrorKind, History, Location, Lock, Manifest, Pruned, Repository,
-    Source, Watcher, create, format, prune, repository::object_path, restore, verify,
+    Selection, Source, Watcher, create, format, prune, repository::object_path, restore, verify,
 };
 
 const MIB: u64 = 1 << 20;
@@ -92,7 +95,11 @@ impl Fixture {
     }
 
     async fn prune(&self, removed: &[&Backup], force: bool) -> Result<Pruned, Error> {
-        let removed = removed.iter().map(|backup| backup.id.clone()).collect();
+        let named: Vec<_> = removed.iter().map(|backup| backup.id.clone()).collect();
+        self.prune_selection(Selection { named: named.clone(), ..named.into() }, force).await
+    }
+
+    async fn prune_selection(&self, removed: Selection, force: bool) -> Result<Pruned, Error> {
         let work = async |lock: &Lock<'_>| {
             prune(&self.repository, Some(lock), self.repository.catalog().await?, removed, QUIET)
                 .await
@@ -238,9 +245,11 @@ fn manifest(volume: &str, snapshot_ms: u64) -> Manifest {
         sequence: 0,
         created_ms: snapshot_ms,
         size_bytes: SIZE,
+        verified_ms: None,
         read_bytes: 0,
         added_bytes: 0,
         indexes: [(1, format::IndexRef { hash: blake3::hash(b"x"), data_bytes: 5 })].into(),
+        hints: None,
     }
 }
 

@@ -144,6 +144,7 @@ fn apply(world: &mut World, index: u32, request: &Request<Payload>) -> Reply {
         | Action::MapSnapshot { .. }
         | Action::CopyUp { .. }
         | Action::Locate(_)
+        | Action::Visits
         | Action::Copy { .. } => Reply::Refused(Refusal::Invalid),
     }
 }

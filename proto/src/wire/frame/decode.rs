@@ -39,8 +39,8 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
     match header.kind {
         kind::HELLO => Ok(Frame::Hello(decoder.message()?)),
         kind::WELCOME => Ok(Frame::Welcome(decoder.message()?)),
-        kind::READ..=kind::LOCATE => decoder.request(),
-        kind::DONE..=kind::LOCATED => decoder.reply(),
+        kind::READ..=kind::LOCATE | kind::VISITS => decoder.request(),
+        kind::DONE..=kind::VISIT_COUNTS => decoder.reply(),
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
@@ -146,6 +146,7 @@ impl Decoder<'_> {
                 Action::CopyUp { extent, data: self.data(extent)? }
             }
             kind::LOCATE => Action::Locate(Box::new(self.message()?)),
+            kind::VISITS => Action::Visits,
             _ => Action::Extents { extent: self.extent()? },
         };
         let request = Request {
@@ -192,6 +193,7 @@ impl Decoder<'_> {
                 Reply::PartlyInherited(Box::new((BlockSet::from_bytes(inherited), own)))
             }
             kind::LOCATED => Reply::Located(Box::new(self.message()?)),
+            kind::VISIT_COUNTS => Reply::Visits(self.visit_counts()?),
             kind::RUNS => Reply::Extents(self.runs()?),
             _ => Reply::Refused(self.refusal()?),
         };
@@ -204,6 +206,15 @@ impl Decoder<'_> {
         };
         let run = |r: &[u8; 5]| (u32::from_le_bytes([r[0], r[1], r[2], r[3]]), r[4] != 0);
         Ok(runs.iter().map(run).collect())
+    }
+
+    fn visit_counts(&self) -> Result<Vec<(u16, u16)>, FrameError> {
+        let (counts, []) = self.body.as_chunks::<4>() else {
+            return Err(self.malformed());
+        };
+        let count =
+            |&[a, b, c, d]: &[u8; 4]| (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
+        Ok(counts.iter().map(count).collect())
     }
 
     fn refusal(&self) -> Result<Refusal, FrameError> {

@@ -140,6 +140,7 @@ impl Encoder {
                 self.body = body.encode_to_vec().into();
                 kind::LOCATE
             }
+            Action::Visits => kind::VISITS,
             // No frame has this kind, so the receiver rejects it.
             Action::Copy { .. } => 0,
         };
@@ -159,6 +160,11 @@ impl Encoder {
             Reply::Located(body) => {
                 self.body = body.encode_to_vec().into();
                 kind::LOCATED
+            }
+            Reply::Visits(counts) => {
+                let fields = counts.iter().flat_map(|&(chunk, visits)| [chunk, visits]);
+                self.body = fields.flat_map(u16::to_le_bytes).collect();
+                kind::VISIT_COUNTS
             }
             Reply::Differs => kind::DIFFERS,
             Reply::Inherited => kind::INHERITED,

@@ -1,0 +1,119 @@
+//! `volume import --live` and `--resume`. The volume is usable while this process copies its source.
+
+use std::path::Path;
+
+use tidewater_client::{MetaError, live::Source as _, rpc};
+
+use super::{
+    file_failure,
+    input::{Input, STDIN, Source},
+    live_source::RawImage,
+    sharing::shared_storage,
+    unsuitable,
+};
+use crate::{
+    commands::{self, Context, volume},
+    failure::{Code, Failure},
+};
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct LiveArgs {
+    /// Make the volume usable at once, and keep copying in the foreground; for a block device or a raw file
+    #[arg(long, group = "serving")]
+    pub(super) live: bool,
+    /// Continue the stopped live import of an existing volume from the same source
+    #[arg(long, group = "serving", conflicts_with_all = ["size", "replicas", "durability", "disk"])]
+    pub(super) resume: bool,
+    /// Confirm that a source on shared storage is a snapshot, which no other host can change
+    #[arg(long, requires = "serving")]
+    source_is_snapshot: bool,
+}
+
+pub(super) fn not_raw(path: &Path) -> Failure {
+    unsuitable(path, "is not a block device or a raw file, which a live import needs")
+        .hint("convert it first, or omit --live; --format raw imports a file's bytes unchanged")
+}
+
+impl LiveArgs {
+    pub(super) fn is_set(self) -> bool {
+        self.live || self.resume
+    }
+
+    /// `data_bytes` is the space to reserve.
+    pub(super) fn source(
+        self,
+        path: &Path,
+        input: Input,
+        data_bytes: u64,
+    ) -> Result<RawImage, Failure> {
+        let Source::File { file, .. } = input.source else { return Err(not_raw(path)) };
+        // The descriptor of standard input does not hold a device exclusively.
+        if path == Path::new(STDIN) {
+            return Err(not_raw(path));
+        }
+        if let Some(storage) = shared_storage(&file).filter(|_| !self.source_is_snapshot) {
+            let problem =
+                format!("is on {storage}, where another host could change it during the import");
+            return Err(unsuitable(path, problem)
+                .hint("import a snapshot of it, and confirm that with --source-is-snapshot"));
+        }
+        RawImage::new(file, path, data_bytes).map_err(|error| file_failure("read", path, &error))
+    }
+}
+
+/// Creates the volume, which then needs [`copy`].
+pub(super) async fn begin(
+    context: &Context,
+    request: rpc::CreateVolumeRequest,
+    image: &RawImage,
+) -> Result<rpc::Volume, MetaError> {
+    let request = rpc::BeginLiveRestoreRequest {
+        volume: Some(request),
+        source: Some(image.describe()),
+        keys: None,
+        request: rand::random::<u64>() | 1,
+    };
+    context.cluster.begin_live_restore(request).await
+}
+
+/// Needs no check of the format, because the job accepts only the source with which the import began.
+pub(super) async fn resume(
+    context: &Context,
+    args: LiveArgs,
+    path: &Path,
+    name: &str,
+) -> Result<(), Failure> {
+    let volume =
+        context.cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() }).await?;
+    let (input, _guard) = Input::open(path)?;
+    let data_bytes = input.allocated_bytes();
+    let image = args.source(path, input, data_bytes)?;
+    let found = image.describe().id;
+    match volume.restore.as_ref().and_then(|restore| restore.source.as_ref()) {
+        Some(recorded) if recorded.kind() == rpc::LiveSourceKind::Backup => Err(Failure::new(
+            Code::Conflict,
+            format!("volume {name:?} is being restored from a backup"),
+        )
+        .hint("use `tidewater backup restore --resume`")),
+        Some(rpc::LiveSource { location, id, .. }) if *id != found => {
+            let message = format!(
+                "the import of volume {name:?} began with {location} ({id}), and {} differs ({found})",
+                path.display()
+            );
+            Err(Failure::new(Code::Conflict, message)
+                .hint("name the unchanged source, or an exact copy of it"))
+        }
+        _ => copy(context, &volume, image).await,
+    }
+}
+
+/// Prints the volume once it is usable, and returns when the job has ended.
+pub(super) async fn copy(
+    context: &Context,
+    volume: &rpc::Volume,
+    image: RawImage,
+) -> Result<(), Failure> {
+    let jobs = [(volume.name.clone(), image)];
+    let show = || volume::show(context, volume);
+    Box::pin(commands::live::run(&context.cluster, &jobs, show)).await.map(drop)
+}

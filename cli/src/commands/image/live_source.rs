@@ -1,0 +1,220 @@
+//! A raw file or a block device as the source of a live import.
+//!
+//! The volume must never get data from two versions of its source. A job therefore checks for a change after each read,
+//! and a later job compares the source's id with the one that the volume has recorded.
+
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use rustix::{
+    fs::{SeekFrom, seek},
+    io::Errno,
+};
+use tidewater_client::{
+    live::{Source, SourceError},
+    rpc,
+};
+use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
+
+use super::sharing::sysfs_directory;
+
+/// The most ranges of data that a volume records.
+const RANGES_MAX: u64 = 65_536;
+/// The id covers this much of the source's start, which holds the partition table and usually the first superblock.
+const HEAD_BYTES: u64 = 4 * CHUNK_BYTES;
+/// The id also covers this many blocks, evenly spaced.
+const SAMPLES: u64 = 64;
+/// The attributes in sysfs that distinguish a logical volume, an RBD image or a disk from its copies, on any host.
+const NAMES: [&str; 5] = ["dm/uuid", "device/image_id", "device/snap_id", "device/wwid", "wwid"];
+/// The positions of the written and the discarded sectors in a device's `stat`.
+const CHANGED_SECTORS: [usize; 2] = [6, 13];
+
+pub(super) struct RawImage {
+    disk: Arc<Disk>,
+    description: rpc::LiveSource,
+}
+
+struct Disk {
+    file: File,
+    path: PathBuf,
+    size_bytes: u64,
+    /// `None` for a regular file.
+    sysfs: Option<PathBuf>,
+    /// The result of [`Disk::version`] when the job began.
+    first_version: String,
+}
+
+impl RawImage {
+    /// `data_bytes` is the space to reserve.
+    pub(super) fn new(file: File, path: &Path, data_bytes: u64) -> io::Result<Self> {
+        let sysfs = sysfs_directory(&file);
+        if sysfs.is_some() {
+            // Earlier writes that are still in the page cache would otherwise count as changes later.
+            file.sync_all().ok();
+        }
+        let size_bytes = seek(&file, SeekFrom::End(0))?;
+        let path = std::path::absolute(path)?;
+        let mut disk = Disk { file, path, size_bytes, sysfs, first_version: String::new() };
+        disk.first_version = disk.version()?;
+        let padded_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
+        let unit_bytes = size_bytes.div_ceil(RANGES_MAX).next_multiple_of(CHUNK_BYTES);
+        let ranges = disk.data_ranges(0..size_bytes, unit_bytes)?;
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let description = rpc::LiveSource {
+            kind: rpc::LiveSourceKind::Image.into(),
+            location: format!("{host}:{}", disk.path.display()),
+            id: disk.id()?,
+            size_bytes: padded_bytes,
+            data_bytes,
+            data_ranges: ranges.iter().flat_map(|r| [r.start, r.end.min(padded_bytes)]).collect(),
+        };
+        Ok(Self { disk: Arc::new(disk), description })
+    }
+
+    /// Runs `read` on a thread that may block. Its result counts only if the source is still unchanged afterwards.
+    async fn checked<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, SourceError> {
+        let disk = Arc::clone(&self.disk);
+        let read = move || {
+            let result = read(&disk);
+            let path = disk.path.display();
+            let unreadable = |error: &io::Error| format!("cannot read {path}: {error}");
+            let version = disk.version().map_err(|e| SourceError::Unavailable(unreadable(&e)))?;
+            if version != disk.first_version {
+                let first = &disk.first_version;
+                let message =
+                    format!("{path} has changed during the import, from {first} to {version}");
+                return Err(SourceError::Changed(message));
+            }
+            result.map_err(|error| match Errno::from_io_error(&error) {
+                // The errors of a bad sector. Retries would keep the job from copying the rest.
+                Some(Errno::IO | Errno::NODATA) => SourceError::Damaged(unreadable(&error)),
+                _ => SourceError::Unavailable(unreadable(&error)),
+            })
+        };
+        tokio::task::spawn_blocking(read).await.expect("reading does not panic")
+    }
+}
+
+impl Source for RawImage {
+    fn describe(&self) -> rpc::LiveSource {
+        self.description.clone()
+    }
+
+    async fn data_chunks(&self, chunks: Range<u64>) -> Result<Vec<u64>, SourceError> {
+        let bytes = chunks.start * CHUNK_BYTES..chunks.end * CHUNK_BYTES;
+        let ranges = self.checked(move |disk| disk.data_ranges(bytes, CHUNK_BYTES)).await?;
+        Ok(ranges
+            .iter()
+            .flat_map(|range| range.start / CHUNK_BYTES..range.end / CHUNK_BYTES)
+            .collect())
+    }
+
+    async fn read_chunk(&self, chunk: u64) -> Result<Option<Bytes>, SourceError> {
+        let data = self.checked(move |disk| disk.read(chunk * CHUNK_BYTES, CHUNK_BYTES)).await?;
+        Ok((!data.is_empty()).then(|| data.into()))
+    }
+}
+
+impl Disk {
+    /// Reads the part of a range that lies within the source.
+    fn read(&self, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+        let mut data = vec![0; self.size_bytes.saturating_sub(offset).min(len) as usize];
+        self.file.read_exact_at(&mut data, offset)?;
+        Ok(data)
+    }
+
+    /// A text that changes with any write from this host. For a device, it is valid only until the device is removed.
+    fn version(&self) -> io::Result<String> {
+        let size_bytes = seek(&self.file, SeekFrom::End(0))?;
+        let Some(sysfs) = &self.sysfs else {
+            let modified = jiff::Timestamp::try_from(self.file.metadata()?.modified()?);
+            return Ok(format!("{size_bytes} bytes modified at {}", modified.unwrap_or_default()));
+        };
+        // A container may have no sysfs. The exclusive open then remains the only protection.
+        let counters = fs::read_to_string(sysfs.join("stat")).unwrap_or_default();
+        let counter = |at| counters.split_whitespace().nth(at)?.parse::<u64>().ok();
+        let sectors: u64 = CHANGED_SECTORS.into_iter().filter_map(counter).sum();
+        Ok(format!("{size_bytes} bytes with {sectors} written sectors"))
+    }
+
+    /// Identifies the contents, whatever the source's path or host. A device's number may name another disk after a reboot.
+    fn id(&self) -> io::Result<String> {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&self.read(0, HEAD_BYTES)?);
+        for sample in 1..=SAMPLES {
+            let end = self.size_bytes / SAMPLES * sample;
+            hasher.update(&self.read(end.saturating_sub(BLOCK_BYTES), BLOCK_BYTES)?);
+        }
+        let mut state = self.first_version.clone();
+        if let Some(sysfs) = &self.sysfs {
+            state = format!("a device of {} bytes", self.size_bytes);
+            for name in NAMES {
+                hasher.update(&fs::read(sysfs.join(name)).unwrap_or_default());
+            }
+        }
+        Ok(format!("{state}, fingerprint {}", &hasher.finalize().to_hex()[..32]))
+    }
+
+    /// The parts of `range` that may hold data, rounded outwards to `unit_bytes`, by which `range` must start aligned.
+    fn data_ranges(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<Vec<Range<u64>>> {
+        let limit = range.end.min(self.size_bytes);
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        let mut offset = range.start;
+        while offset < limit {
+            let data = match seek(&self.file, SeekFrom::Data(offset)) {
+                Ok(start) if start >= limit => break,
+                Ok(start) => start..seek(&self.file, SeekFrom::Hole(start))?,
+                Err(Errno::NXIO) => break,
+                // Devices and some file systems do not report holes.
+                Err(_) => offset..limit,
+            };
+            let start = data.start - data.start % unit_bytes;
+            offset = data.end.clamp(data.start + 1, limit).next_multiple_of(unit_bytes);
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = offset,
+                _ => ranges.push(start..offset),
+            }
+        }
+        Ok(ranges)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::btree_set, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn the_ranges_of_a_sparse_file_cover_its_data_in_ascending_units(
+            written in btree_set(0..40 * CHUNK_BYTES, 1..12), hole_bytes in 0..3 * CHUNK_BYTES, unit_chunks in 1..4_u64,
+        ) {
+            let file = tempfile::tempfile().unwrap();
+            for &offset in &written {
+                file.write_all_at(b"x", offset).unwrap();
+            }
+            let size_bytes = file.metadata().unwrap().len() + hole_bytes;
+            file.set_len(size_bytes).unwrap();
+            let disk = Disk { file, path: PathBuf::new(), size_bytes, sysfs: None, first_version: String::new() };
+            let unit_bytes = unit_chunks * CHUNK_BYTES;
+            let ranges = disk.data_ranges(0..u64::MAX, unit_bytes).unwrap();
+            prop_assert!(written.iter().all(|offset| ranges.iter().any(|range| range.contains(offset))));
+            let bounds: Vec<_> = ranges.iter().flat_map(|range| [range.start, range.end]).collect();
+            prop_assert!(bounds.is_sorted_by(|a, b| a < b));
+            prop_assert!(bounds.iter().all(|bound| bound % unit_bytes == 0 && *bound < size_bytes + unit_bytes));
+        }
+    }
+}
