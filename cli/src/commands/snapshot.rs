@@ -8,7 +8,7 @@ use tidewater_client::{Kind, MetaCode, Reason, SnapshotError};
 use tidewater_proto::rpc;
 
 use crate::{
-    commands::{ConfirmArgs, Context, form, volume},
+    commands::{ConfirmArgs, Context, form, snapshot_group, volume},
     failure::{Code, Failure},
     output::{item, time},
     progress::Progress,
@@ -87,6 +87,9 @@ pub(crate) enum Verb {
         /// The snapshot to restore
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: Label,
+        /// Also roll back the volumes that were snapshotted together with this one: all of them, or none
+        #[arg(long)]
+        group: bool,
         /// Keep no copy of the overwritten data: needs less space, but cannot be cancelled
         #[arg(long)]
         no_undo: bool,
@@ -98,10 +101,15 @@ pub(crate) enum Verb {
         /// The snapshot to clone
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: Label,
-        /// Name of the new volume
-        name: String,
-        /// Size of the new volume, at least that of the snapshot
+        /// Name of the new volume; with --group, a pattern in which {} stands for each original name [default with
+        /// --group: scratch/{}]
+        #[arg(required_unless_present = "group")]
+        name: Option<String>,
+        /// Also clone the snapshots that were taken together with this one: all of them, or none
         #[arg(long)]
+        group: bool,
+        /// Size of the new volume, at least that of the snapshot
+        #[arg(long, conflicts_with = "group")]
         size: Option<ByteSize>,
     },
     /// Take snapshots of one volume at one interval; see also `tidewater policy`
@@ -173,17 +181,33 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 ranges.iter().map(|r| RangeView { offset: r.start, bytes: r.end - r.start });
             output.list(&views.collect::<Vec<_>>())
         }
-        Verb::Rollback { snapshot, no_undo, confirmation } => {
-            let found = find(context, snapshot).await?;
-            let volume = &found.volume;
-            let since = time(found.created_ms);
-            let question = format!("Discard all changes to volume {volume} since {since}?");
-            confirmation.confirm(&question, volume)?;
-            super::attach::await_release(&context.cluster, volume, |a| a.snapshot == 0).await;
-            roll_back(context, &found, no_undo).await?;
+        Verb::Rollback { snapshot, group, no_undo, confirmation } => {
+            let found = find(context, snapshot.clone()).await?;
+            let targets = if group {
+                cluster.list_snapshot_group(snapshot.into()).await?.snapshots
+            } else {
+                snapshot_group::note_others(cluster, snapshot.into(), "rolls back").await;
+                vec![found.clone()]
+            };
+            let volumes: Vec<_> = targets.iter().map(|target| target.volume.as_str()).collect();
+            let noun = if volumes.len() == 1 { "volume" } else { "volumes" };
+            let since = time(targets.first().unwrap_or(&found).created_ms);
+            let question =
+                format!("Discard all changes to {noun} {} since {since}?", volumes.join(", "));
+            confirmation.confirm(&question, &found.volume)?;
+            for volume in volumes {
+                super::attach::await_release(cluster, volume, |a| a.snapshot == 0).await;
+            }
+            roll_back(context, &targets, no_undo).await?;
             output.done()
         }
-        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size } => {
+        Verb::Clone { snapshot, name, group: true, .. } => {
+            snapshot_group::clone(context, snapshot.into(), name.as_deref()).await
+        }
+        Verb::Clone { snapshot, name, size, group: false } => {
+            snapshot_group::note_others(cluster, snapshot.clone().into(), "clones").await;
+            let Label { volume, name: snapshot } = snapshot;
+            let name = name.unwrap_or_default();
             let size_bytes = size.map(|size| size.0);
             if let Some(size_bytes) = size_bytes {
                 volume::check_size(size_bytes)?;
@@ -205,16 +229,16 @@ async fn find(context: &Context, label: Label) -> Result<rpc::Snapshot, Failure>
 
 async fn roll_back(
     context: &Context,
-    target: &rpc::Snapshot,
+    targets: &[rpc::Snapshot],
     no_undo: bool,
 ) -> Result<(), Failure> {
     crate::interrupt::set_notice(super::job::UNFINISHED_NOTICE);
     let progress = Progress::start("rolling back");
     let show = |done, total| progress.set_part(done, total);
     if no_undo {
-        return Ok(context.cluster.roll_back_to(target, false, show).await?);
+        return Ok(context.cluster.roll_back_together(targets, false, show).await?);
     }
-    context.cluster.roll_back_to(target, true, show).await.map_err(|error| match &error {
+    context.cluster.roll_back_together(targets, true, show).await.map_err(|error| match &error {
         SnapshotError::Meta(refusal)
             if refusal.code == MetaCode::NoRoom || refusal.reason == Reason::NotEnoughSpace =>
         {

@@ -6,6 +6,7 @@ mod confirmations;
 mod cost;
 mod database;
 mod faults;
+pub(crate) mod groups;
 pub(crate) mod jobs;
 pub(crate) mod policies;
 mod rebuilt;

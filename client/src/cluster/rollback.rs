@@ -1,8 +1,12 @@
 //! Rolls a volume back by writing the blocks in which it differs from a snapshot. See docs/internals/jobs.md.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Mutex, PoisonError},
+};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
     inherited::BlockSet,
@@ -13,7 +17,7 @@ use tidewater_proto::{
 use super::{
     Cluster,
     jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
-    snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_blocks},
+    snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, conflict, marked_blocks},
 };
 use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Open, Volume, open::Intent};
 
@@ -106,6 +110,56 @@ async fn copy(
     Ok(())
 }
 
+/// One volume of a rollback whose job has begun.
+struct Member<'a> {
+    volume: &'a Volume,
+    source: &'a Volume,
+    start: Start,
+    session: u64,
+    blocks: Blocks,
+    total_bytes: u64,
+    job: Reporter<'a>,
+}
+
+impl Member<'_> {
+    /// Reads the snapshot's data, if no undo snapshot will protect the volume from damage in it.
+    async fn verify(&self) -> Result<(), SnapshotError> {
+        if self.start == Start::Verified {
+            let source = (self.source, self.volume.info().size_bytes);
+            self.job.run(copy(&self.blocks, source, None, |done| self.job.set(done))).await?;
+            self.job.set(0);
+        }
+        Ok(())
+    }
+
+    /// `advance` receives the size of each write.
+    async fn write(&self, advance: &impl Fn(u64)) -> Result<(), SnapshotError> {
+        let source = (self.source, self.volume.info().size_bytes);
+        let mut reported = 0;
+        let report = |done| {
+            self.job.set(done);
+            advance(done - std::mem::replace(&mut reported, done));
+        };
+        self.job.run(copy(&self.blocks, source, Some(self.volume), report)).await
+    }
+}
+
+fn sessions_of(members: &[Member<'_>]) -> rpc::GroupRollbackRequest {
+    rpc::GroupRollbackRequest { sessions: members.iter().map(|member| member.session).collect() }
+}
+
+/// Fails unless `targets` include every volume of the unfinished rollback `job`.
+fn check_covers(targets: &[rpc::Snapshot], job: &rpc::Job) -> Result<(), SnapshotError> {
+    let is_missing = |volume: &&String| targets.iter().all(|target| target.volume != **volume);
+    job.rollback_group.iter().find(is_missing).map_or(Ok(()), |volume| {
+        Err(conflict(format!(
+            "volume {volume:?} is part of the same unfinished rollback; repeat it with --group, or undo it with \
+             `tidewater job cancel {}`",
+            job.id
+        )))
+    })
+}
+
 impl Cluster {
     /// Makes a volume's contents equal to one of its snapshots. Later snapshots are kept. `progress` receives the
     /// bytes restored so far and the total.
@@ -153,19 +207,39 @@ impl Cluster {
         &self,
         target: &rpc::Snapshot,
         wants_undo: bool,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        self.roll_back_together(std::slice::from_ref(target), wants_undo, progress).await
+    }
+
+    /// Like [`roll_back_to`](Self::roll_back_to), for the snapshots of several volumes, such as those of
+    /// [`list_snapshot_group`](Self::list_snapshot_group). All volumes are locked before any is written, and are unlocked
+    /// in one step, so no program ever sees only some of them rolled back. Cancelling one job undoes them all.
+    ///
+    /// # Errors
+    ///
+    /// As for [`roll_back_to`](Self::roll_back_to). Also fails if `targets` omit a volume of an unfinished rollback's group.
+    pub async fn roll_back_together(
+        &self,
+        targets: &[rpc::Snapshot],
+        wants_undo: bool,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let volume = &target.volume;
-        let start = match self.locking_job(volume).await? {
-            Some(_) => Start::Resumed,
-            None if wants_undo => Start::WithUndo,
-            None => Start::Verified,
-        };
-        let Err(error) = self.attempt(target, start, &mut progress).await else {
+        let Some(first) = targets.first() else { return Ok(()) };
+        let mut members = Vec::new();
+        for target in targets {
+            let start = match self.locking_job(&target.volume).await? {
+                Some(job) => check_covers(targets, &job).map(|()| Start::Resumed)?,
+                None if wants_undo => Start::WithUndo,
+                None => Start::Verified,
+            };
+            members.push((target.clone(), start));
+        }
+        let Err(error) = self.attempt(&members, &mut progress).await else {
             return Ok(());
         };
         let error = or_cancelled(error);
-        let Ok(job) = self.locking_job(volume).await else {
+        let Ok(job) = self.locking_job(&first.volume).await else {
             return Err(error);
         };
         match (error, job) {
@@ -183,14 +257,25 @@ impl Cluster {
         }
     }
 
-    /// Takes over a rollback and rolls its volume back to the undo snapshot.
+    /// Takes over a rollback, and rolls each volume of its group back to its undo snapshot.
     pub(super) async fn undo_rollback(
         &self,
         job: &rpc::Job,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let undo = self.readable(&job.subject, &job.undo_snapshot).await?;
-        match self.attempt(&undo, Start::Resumed, &mut progress).await {
+        let mut members =
+            vec![(self.readable(&job.subject, &job.undo_snapshot).await?, Start::Resumed)];
+        for volume in job.rollback_group.iter().filter(|&volume| *volume != job.subject) {
+            let undo = self.locking_job(volume).await?.map(|job| job.undo_snapshot);
+            let Some(undo) = undo.filter(|name| !name.is_empty()) else {
+                return Err(conflict(format!(
+                    "volume {volume:?} is part of the same rollback and has no undo snapshot; finish the rollback \
+                     with `tidewater snapshot rollback --group`"
+                )));
+            };
+            members.push((self.readable(volume, &undo).await?, Start::Resumed));
+        }
+        match self.attempt(&members, &mut progress).await {
             Err(error @ SnapshotError::Io(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
             result => result,
         }
@@ -198,77 +283,120 @@ impl Cluster {
 
     async fn attempt(
         &self,
-        target: &rpc::Snapshot,
-        start: Start,
+        targets: &[(rpc::Snapshot, Start)],
         progress: &mut impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let rpc::Snapshot { volume, name: snapshot, .. } = target;
-        // Bind both attachments to the target's volume id and snapshot id. Every later step goes through their sessions.
-        let bound =
-            |options| Open { volume_id: target.volume_id, snapshot_id: target.id, ..options };
-        let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
-        let source = self.volume(volume).open(bound(reader)).await?;
-        let result = async {
-            let writer = match start {
-                Start::WithUndo | Start::Verified => self.job_writer("rollback").take_over_own(),
-                Start::Resumed => {
-                    self.job_writer("rollback").intending(Intent::RollBack(snapshot.clone()))
-                }
-            };
-            let opened = self.volume(volume).open(bound(writer)).await?;
-            closing(&opened, self.overwrite(&opened, &source, target, start, progress)).await
+        let mut sources = Vec::new();
+        let mut volumes = Vec::new();
+        let work = async {
+            for (target, start) in targets {
+                let rpc::Snapshot { volume, name: snapshot, .. } = target;
+                // Bind both attachments to the target's volume id and snapshot id. Every later step goes through their sessions.
+                let bound = |options| Open {
+                    volume_id: target.volume_id,
+                    snapshot_id: target.id,
+                    ..options
+                };
+                let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
+                sources.push(self.volume(volume).open(bound(reader)).await?);
+                let writer = self.job_writer("rollback");
+                let writer = match start {
+                    Start::WithUndo | Start::Verified => writer.take_over_own(),
+                    Start::Resumed => writer.intending(Intent::RollBack(snapshot.clone())),
+                };
+                volumes.push(self.volume(volume).open(bound(writer)).await?);
+            }
+            let mut members = Vec::new();
+            for (index, (target, start)) in targets.iter().enumerate() {
+                members.push(self.prepare(&volumes[index], &sources[index], target, *start).await?);
+            }
+            self.overwrite(&members, progress).await
         };
-        let result = result.await;
-        // Finishing an undo deletes the snapshot, which ends this attachment.
-        drop(source.close().await);
+        let mut result = work.await;
+        for volume in &volumes {
+            result = closing(volume, std::future::ready(result)).await;
+        }
+        // Finishing an undo deletes the snapshots, which ends these attachments.
+        for source in sources {
+            drop(source.close().await);
+        }
         result
     }
 
-    async fn overwrite(
-        &self,
-        volume: &Volume,
-        source: &Volume,
+    /// Plans one volume's rollback, and reserves its space.
+    async fn prepare<'a>(
+        &'a self,
+        volume: &'a Volume,
+        source: &'a Volume,
         target: &rpc::Snapshot,
         start: Start,
-        progress: &mut impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<Member<'a>, SnapshotError> {
         let session = session_of(volume).await?;
         let RollbackPlan { blocks, growth } = self.plan(volume, target, start).await?;
         let total_bytes = blocks.values().map(|set| u64::from(set.len()) * BLOCK_BYTES).sum();
-        let source = (source, volume.info().size_bytes);
         let snapshot = target.name.clone();
         let no_undo = start != Start::WithUndo;
         let request = rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth };
         call!(self, begin_job, request).await?;
         let job = Reporter::new(self, session);
-        if start == Start::Verified {
-            job.run(copy(&blocks, source, None, |done| job.set(done))).await?;
-            job.set(0);
+        Ok(Member { volume, source, start, session, blocks, total_bytes, job })
+    }
+
+    async fn overwrite(
+        &self,
+        members: &[Member<'_>],
+        progress: &mut impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let mut checks = Vec::new();
+        for member in members {
+            checks.push(member.verify());
         }
-        if matches!(start, Start::WithUndo | Start::Verified) {
-            self.lock(&job, session).await?;
-        }
-        let report = |done| {
-            job.set(done);
-            progress(done, total_bytes);
+        try_join_all(checks).await?;
+        self.lock(members).await?;
+
+        let total_bytes = members.iter().map(|member| member.total_bytes).sum();
+        let shared = Mutex::new((0, progress));
+        let advance = |bytes| {
+            let (done, progress) = &mut *shared.lock().unwrap_or_else(PoisonError::into_inner);
+            *done += bytes;
+            progress(*done, total_bytes);
         };
-        job.run(copy(&blocks, source, Some(volume), report)).await?;
-        let request = rpc::AttachmentRequest { session };
-        call!(self, snapshots_client::SnapshotsClient, finish_rollback, request)
-            .await
-            .map_err(refused_finish)?;
-        Ok(())
+        let mut copies = Vec::new();
+        for member in members {
+            copies.push(member.write(&advance));
+        }
+        try_join_all(copies).await?;
+
+        let finished = if let [Member { session, .. }] = *members {
+            let request = rpc::AttachmentRequest { session };
+            call!(self, snapshots_client::SnapshotsClient, finish_rollback, request).await
+        } else {
+            let request = sessions_of(members);
+            call!(self, snapshots_client::SnapshotsClient, finish_group_rollback, request).await
+        };
+        finished.map(drop).map_err(refused_finish)
     }
 
     /// The undo snapshot of a large volume can outlast a call's timeout, so this waits while the leader answers.
-    async fn lock(&self, job: &Reporter<'_>, session: u64) -> Result<(), MetaError> {
+    async fn lock(&self, members: &[Member<'_>]) -> Result<(), MetaError> {
         let mut timeouts = 1;
         loop {
-            match call!(self, lock_rollback, rpc::AttachmentRequest { session }).await {
+            let locked = match *members {
+                [Member { start: Start::Resumed, .. }] => return Ok(()),
+                [Member { session, .. }] => {
+                    call!(self, lock_rollback, rpc::AttachmentRequest { session }).await
+                }
+                _ => {
+                    let request = sessions_of(members);
+                    call!(self, snapshots_client::SnapshotsClient, lock_group_rollback, request)
+                        .await
+                }
+            };
+            match locked {
                 Err(error)
                     if error.is_transient()
                         && timeouts < CREATE_TIMEOUTS_MAX
-                        && job.send().await.is_ok() =>
+                        && members[0].job.send().await.is_ok() =>
                 {
                     timeouts += 1;
                 }

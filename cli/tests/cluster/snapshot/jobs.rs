@@ -13,14 +13,14 @@ pub(crate) const GUIDE: &str = "Listing and cancelling jobs";
 /// Several times the chunks that a rollback has in flight, so that it can stop midway.
 const LARGE: usize = 48 * MIB;
 
-type Running<'a> = Pin<Box<dyn Future<Output = Result<(), SnapshotError>> + 'a>>;
+pub(super) type Running<'a> = Pin<Box<dyn Future<Output = Result<(), SnapshotError>> + 'a>>;
 
-fn one_server(capacity_mib: u64) -> Cluster {
+pub(super) fn one_server(capacity_mib: u64) -> Cluster {
     let devices = vec![DeviceSpec { capacity_bytes: capacity_mib << 20, ..DeviceSpec::default() }];
     Cluster::start(ClusterSpec { devices, segment_bytes: 8 * MIB as u64, ..spec(1) }).unwrap()
 }
 
-fn filled(cluster: &Cluster, name: &str, size: usize, replicas: u32) -> Writer {
+pub(super) fn filled(cluster: &Cluster, name: &str, size: usize, replicas: u32) -> Writer {
     cluster.create_volume(name, size as u64, replicas, Durability::Sync).unwrap();
     let mut writer = Writer::open(cluster, name, vec![0; size]);
     // Whole chunks get their slots at once, and so count as used.
@@ -39,7 +39,11 @@ fn diverged(cluster: &Cluster) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Runs a job until its first progress report. It stands still from then on, until it is polled again.
-fn halfway<'a>(cluster: &Cluster, advanced: &Notify, mut job: Running<'a>) -> Running<'a> {
+pub(super) fn halfway<'a>(
+    cluster: &Cluster,
+    advanced: &Notify,
+    mut job: Running<'a>,
+) -> Running<'a> {
     cluster.block_on(async {
         tokio::select! {
             result = &mut job => panic!("the job ended early: {result:?}"),

@@ -70,31 +70,34 @@ impl<'a> Charge<'a> {
     }
 }
 
-/// Checks a new volume. `pending_name` is the final name of an import.
+/// Checks new volumes together. `pending_name` is the final name of an import.
 pub(super) fn check_new(
     state: &ClusterState,
-    args: &CreateVolume,
+    volumes: &[CreateVolume],
     pending_name: Option<&str>,
 ) -> Result<(), Rejected> {
-    let size_bytes = args.size_bytes;
-    let replicas = args.replicas;
-    check(state, Charge::default(), Charge { name: &args.name, pending_name, size_bytes, replicas })
+    let charges = volumes.iter().map(|&CreateVolume { ref name, size_bytes, replicas, .. }| {
+        Charge { name, pending_name, size_bytes, replicas }
+    });
+    check(state, Charge::default(), &charges.collect::<Vec<_>>())
 }
 
 /// Checks that `volume` may replace its stored row.
 pub(super) fn check_change(state: &ClusterState, volume: &VolumeRow) -> Result<(), Rejected> {
     let before = state.volumes.get(&volume.id).map(|row| Charge::of(state, row));
-    check(state, before.unwrap_or_default(), Charge::of(state, volume))
+    check(state, before.unwrap_or_default(), &[Charge::of(state, volume)])
 }
 
 /// Only growth is refused, so volumes above a lowered cap can still be renamed.
-fn check(state: &ClusterState, before: Charge<'_>, after: Charge<'_>) -> Result<(), Rejected> {
+fn check(state: &ClusterState, before: Charge<'_>, after: &[Charge<'_>]) -> Result<(), Rejected> {
     for (prefix, &limit) in state.policies.quotas.prefixes.iter() {
-        if let growth @ 1.. = after.under(prefix).saturating_sub(before.under(prefix)) {
+        let total = after.iter().map(|charge| charge.under(prefix)).fold(0, u64::saturating_add);
+        if let growth @ 1.. = total.saturating_sub(before.under(prefix)) {
             check_growth(&of_prefix(state, prefix, limit), growth)?;
         }
     }
-    if let growth @ 1.. = after.replicated().saturating_sub(before.replicated())
+    let total = after.iter().map(|charge| charge.replicated()).fold(0, u64::saturating_add);
+    if let growth @ 1.. = total.saturating_sub(before.replicated())
         && let Some(quota) = of_cluster(state)
     {
         check_growth(&quota, growth)?;

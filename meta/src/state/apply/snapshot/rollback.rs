@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A volume is locked before its first chunk is overwritten. It is unlocked only when it equals a snapshot, or by
-//! force (INV-JOB).
+//! force (INV-JOB). The volumes of a group are locked in one step, and unlocked in one step.
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
@@ -25,9 +25,10 @@ use crate::state::{
 pub(super) fn check_unlocked(state: &ClusterState, volume: &VolumeRow) -> Result<(), Rejected> {
     let Some(rollback) = state.snapshots.rollbacks.get(&volume.id) else { return Ok(()) };
     let label = state.snapshot_label(SnapshotKey { volume: volume.id, id: rollback.snapshot });
+    let flag = if state.snapshots.rollback_groups.contains(&volume.id) { " --group" } else { "" };
     Err(Rejected::conflict(format!(
         "the rollback to {label:?} is unfinished; wait for it, resume it with `tidewater snapshot \
-         rollback`, or end it with `tidewater job cancel rollback-{}`",
+         rollback{flag}`, or end it with `tidewater job cancel rollback-{}`",
         volume.id
     )))
 }
@@ -91,15 +92,28 @@ pub(in crate::state::apply) fn begin(
     Ok(Applied::Done)
 }
 
-pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let state = &*step.state;
+/// Fails if `volumes` include only a part of a group that is being rolled back.
+fn check_entire_groups(state: &ClusterState, volumes: &[VolumeId]) -> Result<(), Rejected> {
+    let mut members = volumes.iter().flat_map(|&volume| state.rollback_group(volume));
+    members.find(|member| !volumes.contains(member)).map_or(Ok(()), |member| {
+        Err(Rejected::conflict(format!(
+            "volume {:?} is part of the same rollback; repeat `tidewater snapshot rollback` with --group",
+            state.volume_name(member)
+        )))
+    })
+}
+
+/// Returns the target and the job row with which a prepared rollback takes its lock, or `None` if it has the lock.
+fn plan_lock(
+    state: &ClusterState,
+    session: SessionId,
+) -> Result<Option<(SnapshotKey, JobRow)>, Rejected> {
     let (volume, row) = job::of_session(state, session)?;
-    let id = match row.task {
-        Task::PrepareRollback { snapshot, .. } => snapshot,
-        Task::Rollback { .. } => return Ok(Applied::Unchanged),
-        Task::Flatten | Task::UpdateStandby | Task::Import { .. } => {
-            return Err(Rejected::invalid("the session's job is not a rollback"));
-        }
+    if matches!(row.task, Task::Rollback { .. }) {
+        return Ok(None);
+    }
+    let Task::PrepareRollback { snapshot: id, .. } = row.task else {
+        return Err(Rejected::invalid("the session's job is not a rollback"));
     };
     let key = SnapshotKey { volume, id };
     if !state.snapshots.rows.contains(&key) {
@@ -109,24 +123,58 @@ pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> 
     let name = state.volume_name(volume);
     let undo = state.jobs.pending_undo(volume).map(|undo| readable_named(state, name, &undo));
     let task = Task::Rollback { undo: undo.transpose()?.map(|undo| undo.id) };
-    let row = JobRow { task, done_bytes: 0, ..row.clone() };
-    step.state.jobs.rows.insert(volume, row);
-    take_lock(step, key, session);
-    Ok(Applied::Done)
+    Ok(Some((key, JobRow { task, done_bytes: 0, ..row.clone() })))
 }
 
-pub(super) fn finish(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let volume = attachments::volume_of(step.state, session)?;
-    let rollback = step.state.snapshots.rollbacks.get(&volume).copied();
-    let Some(rollback) = rollback.filter(|row| row.session == session) else {
-        return Ok(Applied::Unchanged);
-    };
-    step.state.snapshots.rollbacks.remove(&volume);
-    let label = step.state.snapshot_label(SnapshotKey { volume, id: rollback.snapshot });
-    let is_undone = step.state.jobs.undo(volume) == Some(rollback.snapshot);
-    note(step, "operator", label, if is_undone { "rollback undone" } else { "rollback finished" });
-    remove_job(step, volume);
-    Ok(Applied::Done)
+fn volumes_of(state: &ClusterState, sessions: &[SessionId]) -> Result<Vec<VolumeId>, Rejected> {
+    sessions.iter().map(|&session| attachments::volume_of(state, session)).collect()
+}
+
+/// Locks the volumes of all `sessions`, or none. Several volumes become a group.
+pub(in crate::state::apply) fn lock(step: &mut Step<'_>, sessions: &[SessionId]) -> Outcome {
+    let volumes = volumes_of(step.state, sessions)?;
+    check_entire_groups(step.state, &volumes)?;
+    let planned = sessions.iter().map(|&session| plan_lock(step.state, session));
+    let planned: Vec<_> = planned.collect::<Result<_, _>>()?;
+    let mut applied = Applied::Unchanged;
+    for (&session, plan) in sessions.iter().zip(planned) {
+        if let Some((key, row)) = plan {
+            step.state.jobs.rows.insert(key.volume, row);
+            take_lock(step, key, session);
+            applied = Applied::Done;
+        }
+    }
+    if volumes.len() > 1 {
+        for volume in volumes {
+            step.state.snapshots.rollback_groups.insert(volume, step.revision.0);
+        }
+        applied = Applied::Done;
+    }
+    Ok(applied)
+}
+
+/// Unlocks the volumes whose locks `sessions` hold.
+pub(super) fn finish(step: &mut Step<'_>, sessions: &[SessionId]) -> Outcome {
+    let state = &*step.state;
+    let mut volumes = volumes_of(state, sessions)?;
+    volumes.retain(|volume| {
+        state.snapshots.rollbacks.get(volume).is_some_and(|row| sessions.contains(&row.session))
+    });
+    check_entire_groups(state, &volumes)?;
+    for &volume in &volumes {
+        let Some(rollback) = unlock(step, volume) else { continue };
+        let label = step.state.snapshot_label(SnapshotKey { volume, id: rollback.snapshot });
+        let is_undone = step.state.jobs.undo(volume) == Some(rollback.snapshot);
+        let detail = if is_undone { "rollback undone" } else { "rollback finished" };
+        note(step, "operator", label, detail);
+        remove_job(step, volume);
+    }
+    Ok(if volumes.is_empty() { Applied::Unchanged } else { Applied::Done })
+}
+
+fn unlock(step: &mut Step<'_>, volume: VolumeId) -> Option<RollbackRow> {
+    step.state.snapshots.rollback_groups.remove(&volume);
+    step.state.snapshots.rollbacks.remove(&volume)
 }
 
 /// Removes the job row of a volume that is not locked, and its undo snapshot.
@@ -146,7 +194,7 @@ pub(in crate::state::apply) fn remove_job(step: &mut Step<'_>, volume: VolumeId)
 /// Unlocks a volume even if it is partly overwritten, and fences the rollback's session. The undo snapshot becomes an
 /// ordinary snapshot.
 pub(in crate::state::apply) fn force_unlock(step: &mut Step<'_>, volume: VolumeId) {
-    let Some(lock) = step.state.snapshots.rollbacks.remove(&volume) else { return };
+    let Some(lock) = unlock(step, volume) else { return };
     step.state.jobs.rows.remove(&volume);
     // Ignore the error: detaching fails if the session has already ended.
     drop(attachments::detach(step, lock.session, true));
