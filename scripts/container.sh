@@ -13,6 +13,7 @@ suite=$own_suite
 # By container: the process id of systemd-nspawn, and the network namespace of a connected one.
 declare -A nspawns=() networks=()
 switch=
+disks=()
 trap remove_containers EXIT
 mkdir "$work/shared" "$work/dev"
 
@@ -36,16 +37,8 @@ use_container() { container=$1; }
 
 # create_container PACKAGE,... [HOST_NAME]: replaces the root file system with a new one.
 create_container() {
-  local mirror image
-  image=$cache/debian-$suite-$(cksum <<<"$1" | cut -d ' ' -f 1).tar
-  if [ ! -e "$image" ]; then
-    mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' "Codename: $own_suite" | sed -n 1p)
-    apt-config dump Acquire::http Acquire::https >"$work/apt.conf"
-    echo "installing Debian $suite into $image" >&2
-    unshare --mount mmdebstrap --quiet --variant=apt --include="systemd-sysv,dbus,$1" --aptopt="$work/apt.conf" \
-      "$suite" "$work/image.tar" "${mirror:?apt has no Debian mirror; run apt-get update}"
-    mv "$work/image.tar" "$image"
-  fi
+  local image
+  image=$("$(dirname "${BASH_SOURCE[0]}")/debian-image.sh" "$1" "$suite")
   rm -rf "$work/root-$container"
   mkdir -m 0755 "$work/root-$container"
   tar -xf "$image" --numeric-owner -C "$work/root-$container"
@@ -66,6 +59,15 @@ connect_container() {
   ip -n "$network" address add "$1" dev eth0
   ip -n "$network" link set eth0 up
   ip -n "$network" link set lo up
+}
+
+# Creates a blank disk that all containers see, and sets $disk to its path.
+new_disk() {
+  local image
+  image=$(mktemp "$work/disk.XXXXXX")
+  truncate -s 4G "$image"
+  disk=$(losetup --find --show "$image")
+  disks+=("$disk")
 }
 
 init_pid() { pgrep --parent "${nspawns[$container]}" '^systemd'; }
@@ -139,6 +141,7 @@ remove_containers() {
   set +e
   trap '' INT TERM HUP
   for container in "${!nspawns[@]}"; do kill_container; done
+  for disk in "${disks[@]}"; do losetup --detach "$disk"; done
   for network in "${networks[@]}" ${switch:+"$switch"}; do ip netns delete "$network"; done
   for group in "${cgroups[@]}"; do find "$group" -type d -delete; done
   rm -rf --one-file-system "$work"

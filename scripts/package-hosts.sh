@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The scenario of package-test.sh that follows the deploy guide on three hosts, and then replaces the first.
+# The scenario of package-test.sh that follows the deploy guide on three hosts, with blank disks. It replaces a disk, and then the first host.
 
 # on CONTAINER STEP [ARGUMENT...]
 on() {
@@ -18,19 +18,29 @@ new_host() {
 
 # test_hosts PACKAGES
 test_hosts() {
-  local number began token host
+  local number began token host disk first
   for number in 1 2 3; do new_host "node$number" "node$number" "10.0.0.$number" "$1"; done
 
   began=$SECONDS
-  on node1 create_cluster
+  new_disk
+  on node1 create_cluster "$disk"
   token=$(inside grep -o 'twjoin1_.*' /root/setup.out)
-  on node2 join_cluster "$token"
-  on node3 join_cluster "$token"
+  new_disk
+  first=$disk
+  new_disk
+  on node2 join_cluster "$token" "$first" "$disk"
+  new_disk
+  on node3 join_cluster "$token" "$disk"
   echo "three hosts with TLS took three commands and $((SECONDS - began)) s"
 
   for host in node{1,2,3}; do on "$host" check_host; done
   on node1 check_first_host
   on node2 mount_volume
+  on node2 start_backups
+  new_disk
+  on node2 replace_disk "$disk"
+  new_disk
+  on node3 add_disk "$disk"
 
   # The first host is the hardest to lose: it has the CA, and the token names only its address.
   use_container node1
@@ -38,7 +48,8 @@ test_hosts() {
   on node2 remove_host node1
   token=$(inside cat /root/token)
   new_host replacement node1 10.0.0.4 "$1"
-  step join_cluster "$token"
+  new_disk
+  step join_cluster "$token" "$disk"
   step check_host
 
   use_container node2
@@ -46,6 +57,7 @@ test_hosts() {
   boot
   step check_host
   step check_volume
+  step check_backups
 
   use_container node3
   inside systemctl stop tidewater-{meta,chunkserver}

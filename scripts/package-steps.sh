@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The steps of package-test.sh, which runs them inside its container. They follow the guides.
 #
-#   package-steps.sh single|roles|hosts|proxmox STEP [ARGUMENT]
+#   package-steps.sh single|roles|hosts|postgresql|cluster|proxmox STEP [ARGUMENT]
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 
@@ -124,6 +124,18 @@ restores_disk() {
   local name=restored-$SRANDOM
   tidewater backup restore prod/disk-01 $name --repo "$1" && matches_disk $name
 }
+# The command is killed once the volume exists, so that the unit has to serve the missing data.
+resumes_disk() {
+  local name=live-$SRANDOM command
+  echo "TIDEWATER_BACKUP_REPO=$1" >"$etc/restore.env"
+  tidewater backup restore --live prod/disk-01 $name --repo "$1" &
+  command=$!
+  await tidewater volume show $name
+  kill -KILL $command || true
+  systemctl start "tidewater-restore@$name"
+  await prints ^inactive systemctl show -P ActiveState "tidewater-restore@$name"
+  matches_disk $name
+}
 backups() { tidewater backup list --repo /mnt/timer -o name; }
 has_only_new_backup() { backups >backups.new && [ "$(wc -l <backups.new)" = 1 ] && ! grep -Ff backups.new backups.old; }
 miss_backup() { touch -d '2 days ago' "/var/lib/systemd/timers/stamp-tidewater-backup@$instance.timer"; }
@@ -147,10 +159,16 @@ check_units() {
         systemctl reload "$unit"
         await matches_disk prod/disk-01
         ;;
+      *:tidewater-disk-health.timer) systemctl is-active "$unit" ;;
+      *:tidewater-disk-health.service) await prints Finished journalctl -b -u "$unit" ;;
       *:tidewater-console.service) await prints prod/db-01 get 7480/api/volumes ;;
       *:tidewater-agent@.service) await prints 'active +node1' tidewater program show web ;;
       *:tidewater-redirector@.service) await prints hello get 80/ ;;
       *:tidewater-backup-schedule.service) await restores_disk /mnt/schedule ;;
+      *:tidewater-restore@.service)
+        await restores_disk /mnt/schedule
+        resumes_disk /mnt/schedule
+        ;;
       *:tidewater-backup@.timer)
         systemctl is-active "tidewater-backup@$instance.timer"
         await prints ^inactive systemctl show -P ActiveState "tidewater-backup@$instance"
@@ -287,20 +305,58 @@ remove() {
 
 # The remaining steps belong to package-hosts.sh. They use no variable or flag to find the cluster.
 
-install_host() {
-  apt-get install -y /shared/new/*.deb
-  mkdir /srv/nvme0
+install_host() { apt-get install -y /shared/new/*.deb; }
+
+# create_cluster DISK, and join_cluster TOKEN DISK...
+create_cluster() { tidewater setup "${@/#/--disk=}" >setup.out; }
+join_cluster() {
+  local token=$1
+  shift
+  # The wrong user must not use up the host's name.
+  not runuser -u nobody -- tidewater join <<<"$token"
+  tidewater join "${@/#/--disk=}" <<<"$token"
 }
 
-create_cluster() { tidewater setup --disk /srv/nvme0 >setup.out; }
-join_cluster() { tidewater join --disk /srv/nvme0 <<<"$1"; }
+device_directories() { sed -n 's/^path = "\(.*\)"$/\1/p' $etc/chunkserver.toml; }
+has_devices() { [ "$(tidewater device list -o name | wc -l)" = "$1" ]; }
+
+add_disk() {
+  local before
+  before=$(tidewater device list -o name | wc -l)
+  tidewater device add "$1"
+  systemctl restart tidewater-chunkserver
+  await has_devices $((before + 1))
+  check_host
+}
+
+# The disk dies while it holds all of this host's chunks.
+replace_disk() {
+  local old
+  old=$(dirname "$(device_directories | tail -n 1)")
+  await tidewater device drain node2 d0 --wait
+  write_file 32M
+  sync -f /srv/db
+  not tidewater device add "$1" --replace d1
+  xfs_io -x -c shutdown "$old"
+  tidewater device add "$1" --replace d1
+  systemctl restart tidewater-chunkserver
+  tidewater device drain node2 d0 --cancel
+  await prints ' d2 ' tidewater device list
+  [ -z "$(find /etc/systemd/system -name "$(systemd-escape --path "$old")*")" ]
+  check_host
+}
 
 check_host() {
+  local directory
   await tidewater health
   [ "$(tidewater cluster members -o jsonl | grep -c '"voter":true')" = 3 ]
   [ "$(tidewater host list -o name | sort | xargs)" = 'node1 node2 node3' ]
-  [ "$(stat -c '%U %a' /srv/nvme0/tidewater)" = 'tidewater 700' ]
-  [ -s /srv/nvme0/tidewater/slots ]
+  for directory in $(device_directories); do
+    [ "$(stat -c '%U %a' "$directory")" = 'tidewater 700' ]
+    [ -s "$directory/slots" ]
+    prints '^xfs .*noatime' findmnt -n -o FSTYPE,OPTIONS "$(dirname "$directory")"
+  done
+  [ -d "$(device_directories | head -n 1)/chunkserver/journal" ]
   # A server renews its certificate from within its sandbox.
   nsenter --target "$(systemctl show -P MainPID tidewater-meta)" --mount runuser -u tidewater -- test -w $etc/tls/server
   not runuser -u tidewater -- cat $etc/tls/host-admin/client-key.pem
@@ -330,6 +386,27 @@ mount_volume() {
   sync -f /srv/db
 }
 
+start_backups() {
+  head -c 32 /dev/urandom | base64 >backup.key
+  not tidewater policy create standard --prefix prod/ --repo /var/tmp/backups
+  # The service takes over a repository that root has created, and root's later backups do not lock it out.
+  tidewater backup create prod/db-01 --repo /mnt/backups --key-file backup.key
+  tidewater policy create standard --prefix prod/ --repo /mnt/backups --key-file backup.key
+  systemctl is-enabled tidewater-backup-schedule
+  await has_policy_backup prod/db-01
+  write_file 4M
+  sync -f /srv/db
+  tidewater backup create prod/db-01 --repo /mnt/backups --key-file backup.key
+  [ -z "$(find /mnt/backups ! -user tidewater)" ]
+}
+has_policy_backup() { prints ' standard ' tidewater backup list --volume "$1" --repo /mnt/backups --key-file backup.key; }
+
+check_backups() {
+  tidewater volume create prod/later --size 1MiB
+  await has_policy_backup prod/later
+  await prints . ls /mnt/backups/settings
+}
+
 remove_host() {
   write_file 4M
   sync -f /srv/db
@@ -341,7 +418,7 @@ remove_host() {
 # A host that has started afresh becomes a witness, and must not run its earlier chunkserver again.
 rejoin_as_witness() {
   systemctl stop tidewater-{meta,chunkserver}
-  rm -r /var/lib/tidewater /srv/nvme0/tidewater $etc/tls/* $etc/*.json
+  rm -r /var/lib/tidewater /srv/tidewater/*/tidewater $etc/tls/* $etc/*.json
   tidewater join --witness --name small <<<"$1"
   not systemctl is-enabled tidewater-chunkserver
 }
@@ -354,6 +431,10 @@ check_volume() {
   await nbdinfo 'nbd+unix:///disk?socket=/run/tidewater/nbd.sock'
 }
 
+# shellcheck source=scripts/package-postgresql-steps.sh
+. /shared/package-postgresql-steps.sh
+# shellcheck source=scripts/package-lost-cluster-steps.sh
+. /shared/package-lost-cluster-steps.sh
 # shellcheck source=scripts/package-proxmox-steps.sh
 . /shared/package-proxmox-steps.sh
 

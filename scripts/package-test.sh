@@ -6,17 +6,19 @@
 # A scenario is {fresh,upgrade}-{single,roles}. `single` runs tidewater.service, and `roles` runs all other units.
 # The scenario three-hosts sets up a cluster in three containers, and replaces one of them. The scenario proxmox tests
 # the plugin's package on Debian 13. The others use this machine's release, or the codename in TIDEWATER_DEBIAN.
+# The scenario postgresql follows that guide on three hosts with the RPM.
+# The scenario lost-cluster destroys three hosts with PostgreSQL, and restores their backups on three new ones.
 set -euo pipefail
 
 release=ad77266c
-packages=adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
+packages=adduser,procps,e2fsprogs,xfsprogs,libnbd-bin,qemu-utils,busybox
 binary=${1:?path of the new tidewater binary}
 shift
-[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles} three-hosts proxmox
+[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles} three-hosts postgresql lost-cluster proxmox
 scripts=$(cd "$(dirname "$0")" && pwd)
 for scenario in "$@"; do
-  if [[ ! $scenario =~ ^((fresh|upgrade)-(single|roles)|three-hosts|proxmox)$ ]]; then
-    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles}, three-hosts or proxmox" >&2
+  if [[ ! $scenario =~ ^((fresh|upgrade)-(single|roles)|three-hosts|postgresql|lost-cluster|proxmox)$ ]]; then
+    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles}, three-hosts, postgresql, lost-cluster or proxmox" >&2
     exit 2
   fi
 done
@@ -28,6 +30,10 @@ fi
 . "$scripts/container.sh"
 # shellcheck source=scripts/package-hosts.sh
 . "$scripts/package-hosts.sh"
+# shellcheck source=scripts/package-lost-cluster.sh
+. "$scripts/package-lost-cluster.sh"
+# shellcheck source=scripts/package-postgresql.sh
+. "$scripts/package-postgresql.sh"
 # shellcheck source=scripts/package-proxmox.sh
 . "$scripts/package-proxmox.sh"
 
@@ -48,7 +54,7 @@ reboot_and_check() {
   step check_units
 }
 
-cp "$scripts"/package-{,proxmox-}steps.sh "$work/shared/"
+cp "$scripts"/package-{,lost-cluster-,postgresql-,proxmox-}steps.sh "$work/shared/"
 "$scripts/deb.sh" "$binary" "$work/shared/new" -Znone >/dev/null
 if [[ $* = *upgrade* ]]; then
   released=$("$scripts/build-release.sh" $release)
@@ -60,6 +66,12 @@ for scenario in "$@"; do
   suite=${TIDEWATER_DEBIAN:-$own_suite}
   if [ "$scenario" = proxmox ]; then
     test_proxmox "$binary" $packages
+    continue
+  elif [ "$scenario" = postgresql ]; then
+    test_postgresql "$binary" $packages "$scripts" "$work/shared"
+    continue
+  elif [ "$scenario" = lost-cluster ]; then
+    test_lost_cluster $packages "$work"
     continue
   elif [ "$scenario" = three-hosts ]; then
     test_hosts $packages

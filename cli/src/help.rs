@@ -9,7 +9,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("First steps", &["demo", "up", "setup", "join", "status", "volume"]),
     ("Data protection", &["policy", "snapshot", "backup", "standby"]),
     ("Clients and programs", &["gateway", "attach", "vm", "program", "agent", "redirector"]),
-    ("Monitoring", &["health", "top", "metrics", "slo", "event", "job", "console"]),
+    ("Monitoring", &["health", "webhook", "top", "metrics", "slo", "event", "job", "console"]),
     (
         "Prediction and placement",
         &["predict", "decision", "explain", "migration", "tier", "segment"],
@@ -35,8 +35,9 @@ const GROUPS: &[(&str, &[&str])] = &[
 const EXAMPLES: &[(&str, &str)] = &[
     ("demo", "--scenario faults"),
     ("up", "--dir tidewater-data"),
-    ("setup", "--disk /srv/nvme0 --disk /srv/disk1:hdd"),
-    ("join", "--disk /srv/nvme0"),
+    ("setup", "--disk /dev/nvme0n1 --disk /dev/sdb"),
+    ("join", "--disk /dev/nvme0n1"),
+    ("device add", "/dev/sdc --replace d1"),
     ("policy create", "standard --prefix prod/ --every 15m"),
     ("policy set", "standard --keep-daily 7 --dry-run"),
     ("status", "--endpoint node1:7400,node2:7400"),
@@ -54,8 +55,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("backup mount", "disk /mnt/old --repo /mnt/backups"),
     ("backup restore", "disk disk-restored --repo /mnt/backups"),
     ("gateway run", "--export disk --listen 127.0.0.1:10809"),
+    ("program install", "pg"),
     ("host maintenance start", "node2"),
     ("host remove", "node3"),
+    ("webhook set", "--url-file slack.url"),
+    ("webhook set", "--ping --every 5m --url-file ping.url"),
     ("node drain", "s3"),
     ("predict replay", "load.csv --html report.html"),
 ];

@@ -3,21 +3,25 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr, TcpListener},
-    path::PathBuf,
+    path::Path,
 };
 
+use rustix::fs::Access;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tidewater_base::{
-    config::{self, ChunkserverFile, MetaFile},
+    config::{self, MetaFile},
     failure::{Code, Failure},
     file_system::{check_on_disk, existing},
 };
 use tidewater_proto::{
     file_system::CopyOnWrite,
+    host_name::{CONFIG_VARIABLE, SYSTEM_CONFIG},
     tls::{CA_FILE, Identity, Role, key_pair_files},
 };
 
 use super::{
+    disks::{Layout, tools},
+    files::Account,
     machine::Machine,
     options::MachineArgs,
     progress::Admission,
@@ -68,32 +72,98 @@ pub(super) fn same_meta_node(machine: &Machine, earlier: &Admission) -> Result<(
         .hint("check that its disk is mounted; docs/guides/deploy.md explains how to start afresh"))
 }
 
-/// Checks the options. A repeated command may have other ones.
-pub(super) fn options(machine: &Machine, args: &MachineArgs, start: Start) -> Result<(), Failure> {
+/// Refuses a user other than root on a machine with the package. That user's servers would take the host's name in the
+/// cluster, and so block the command as root.
+pub(super) fn caller(args: &MachineArgs) -> Result<(), Failure> {
+    let is_deliberate = args.config_dir.is_some()
+        || args.start.is_some()
+        || std::env::var_os(CONFIG_VARIABLE).is_some_and(|path| !path.is_empty());
+    let has_package = Path::new(SYSTEM_CONFIG).join("chunkserver.toml").exists();
+    if rustix::process::geteuid().is_root() || is_deliberate || !has_package {
+        return Ok(());
+    }
+    Err(Failure::new(Code::Usage, "only root can set up the package's servers")
+        .hint("nothing was changed; run this command as root, or add --start foreground to run servers of your own"))
+}
+
+/// Checks the options, and returns what they do to the disks. A repeated command may have other options.
+pub(super) fn options(
+    machine: &Machine,
+    args: &MachineArgs,
+    start: Start,
+    is_finished: bool,
+) -> Result<Layout, Failure> {
     if let Some(address) = args.address {
         own_address(address)?;
     }
-    let mut directories = new_disks(machine, args)?;
-    for service in machine.member.servers() {
-        directories.push(machine.data_directory(service)?);
+    let layout = Layout::plan(machine, args, is_finished)?;
+    let owner = machine.owner.as_ref();
+    let is_unit = start == Start::Systemd && machine.is_packaged();
+    if machine.member.runs(Service::Chunkserver) {
+        layout.check_directories(machine, is_unit)?;
     }
-    for directory in &directories {
-        check_on_disk(directory)?;
-        if let Some(kind) = existing(directory).ok().and_then(CopyOnWrite::of) {
-            eprintln!("warning: {}: {}", directory.display(), kind.advice());
-        }
-        let closed = CLOSED_TO_UNITS.into_iter().find(|top| directory.starts_with(top));
-        if let Some(top) = closed
-            && start == Start::Systemd
-            && machine.is_packaged()
-        {
-            let message =
-                format!("cannot use {}: the services may not write to {top}", directory.display());
-            return Err(Failure::new(Code::Usage, message)
-                .hint("choose a directory under /srv, /mnt or /var/lib"));
-        }
+    if machine.member.runs(Service::Meta) {
+        data_directory(&machine.data_directory(Service::Meta)?, owner, is_unit)?;
     }
-    Ok(())
+    if !is_finished {
+        usable(&machine.tls, owner, false)?;
+    }
+    Ok(layout)
+}
+
+/// Checks that a server of `owner` can keep data in `directory`. `is_unit` is set if the package's unit runs it.
+pub(super) fn data_directory(
+    directory: &Path,
+    owner: Option<&Account>,
+    is_unit: bool,
+) -> Result<(), Failure> {
+    check_on_disk(directory)?;
+    if let Some(kind) = existing(directory).ok().and_then(CopyOnWrite::of) {
+        eprintln!("warning: {}: {}", directory.display(), kind.advice());
+    }
+    usable(directory, owner, is_unit)
+}
+
+/// Checks that the caller can create `directory`, and that `owner` can then reach it.
+pub(super) fn usable(
+    directory: &Path,
+    owner: Option<&Account>,
+    is_unit: bool,
+) -> Result<(), Failure> {
+    let refused = |reason: String| {
+        Failure::new(Code::Usage, format!("cannot use {}: {reason}", directory.display()))
+    };
+    if let Some(top) = CLOSED_TO_UNITS.into_iter().find(|top| is_unit && directory.starts_with(top))
+    {
+        return Err(refused(format!("the services may not write to {top}"))
+            .hint("choose a directory under /srv, /mnt or /var/lib"));
+    }
+    let nearest = |path| existing(path).map_err(|error| refused(error.to_string()));
+    let writable = nearest(directory)?;
+    if let Err(error) = rustix::fs::access(writable, Access::WRITE_OK | Access::EXEC_OK) {
+        return Err(refused(format!("cannot write to {}: {error}", writable.display()))
+            .hint("run this command as root, and check that the file system is writable"));
+    }
+    // The directory itself will be given to the owner.
+    let above = nearest(directory.parent().unwrap_or(directory))?;
+    match owner {
+        Some(owner) if !can_enter(owner, above) => {
+            let closed = above.ancestors().take_while(|path| !can_enter(owner, path));
+            let closed = closed.last().unwrap_or(above).display();
+            Err(refused(format!("the server's user {} cannot enter {closed}", owner.name))
+                .hint(format!("run `chmod o+x {closed}`, or choose another directory")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Asks the kernel as that user, which also applies access control lists and supplementary groups.
+fn can_enter(user: &Account, directory: &Path) -> bool {
+    let ids = [format!("--reuid={}", user.uid), format!("--regid={}", user.gid)];
+    // A user who is only a number has no groups to look up.
+    ["--init-groups", "--clear-groups"].iter().any(|groups| {
+        tools::run("setpriv", &[&ids[0], &ids[1], groups, &"test", &"-x", &directory]).is_ok()
+    })
 }
 
 fn own_address(address: IpAddr) -> Result<(), Failure> {
@@ -118,56 +188,6 @@ pub(super) fn free_port(address: SocketAddr, flag: &str) -> Result<(), Failure> 
 pub(super) fn has_data(machine: &Machine, service: Service) -> Result<bool, Failure> {
     let database = if service == Service::Meta { "db" } else { "catalog" };
     Ok(machine.data_directory(service)?.join(database).exists())
-}
-
-/// Returns the directories of `--disk`, unless the chunkserver already uses them.
-fn new_disks(machine: &Machine, args: &MachineArgs) -> Result<Vec<PathBuf>, Failure> {
-    if args.disks.is_empty() {
-        return Ok(Vec::new());
-    }
-    if !machine.member.runs(Service::Chunkserver) {
-        return Err(Failure::new(
-            Code::Usage,
-            "this machine runs no chunkserver, so it takes no --disk",
-        ));
-    }
-    let mut wanted = Vec::new();
-    for disk in &args.disks {
-        let directory = disk.directory()?;
-        if wanted.contains(&directory) {
-            let message = format!("--disk names {} twice", directory.display());
-            return Err(Failure::new(Code::Usage, message));
-        }
-        wanted.push(directory);
-    }
-    if has_data(machine, Service::Chunkserver)? {
-        let file = machine.config_file(Service::Chunkserver);
-        let devices = config::read::<ChunkserverFile>(&file)?.device;
-        if wanted.iter().all(|path| devices.iter().any(|device| device.path == *path)) {
-            return Ok(Vec::new());
-        }
-        return Err(Failure::new(
-            Code::Conflict,
-            "the chunkserver has already started with other disks",
-        )
-        .hint(format!(
-            "omit --disk; to change the disks, edit {} as in docs/guides/disks.md",
-            file.display()
-        )));
-    }
-    for directory in &wanted {
-        let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        if entries.any(|entry| entry.file_name() != "lost+found") {
-            return Err(Failure::new(
-                Code::Conflict,
-                format!("{} is not empty", directory.display()),
-            )
-            .hint(
-                "it may hold the data of another server; move it away, or choose another --disk",
-            ));
-        }
-    }
-    Ok(wanted)
 }
 
 /// Only a certificate of the same subject and cluster may be replaced.

@@ -20,19 +20,21 @@ use tidewater_base::{
 use tidewater_client::Cluster;
 use tidewater_proto::{
     rpc::{self, join_request::Step},
+    shell::quoted,
     tls::{self, Credentials, Mode},
 };
 
 use super::{
-    TOKEN_VARIABLE, checks,
+    TOKEN_VARIABLE, checks, disks, firewall,
     machine::{self, Machine, Member},
-    membership,
+    membership, metrics,
     options::MachineArgs,
     progress::{Admission, Progress},
+    readdress::Move,
     readiness, rejoin,
     remote::Remote,
     services::{self, Running, Service, Start},
-    settings::{self, Settings, quoted},
+    settings::{self, Settings},
     token::Token,
 };
 
@@ -73,15 +75,33 @@ pub fn run(
     timeout: Duration,
     on_joined: impl FnOnce(&Joined) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let token = Token::parse(&read_token(args)?)?;
     let config = machine::config_directory(args.machine.config_dir.as_deref())?;
+    let may_move = args.machine.address.is_some() && Progress::of_server(&config).is_some();
+    let token = read_token(args, may_move)?.map(|text| Token::parse(&text)).transpose()?;
+    if token.as_ref().is_some_and(Token::is_server) {
+        checks::caller(&args.machine)?;
+    }
     let lock = machine::lock(&config)?;
+    let server = args.machine.address.zip(Progress::of_server(&config));
+    let moving =
+        server.map(|(address, (progress, admission))| Move { progress, admission, address });
+    let Some(token) = token else {
+        let moving =
+            moving.ok_or_else(|| Failure::new(Code::Usage, "this machine needs a join token"))?;
+        return moving.run(&args.machine, (config, lock), timeout, on_joined);
+    };
     let progress = Progress::load(&config, &format!("join-{}", token.id()))?;
+    if let Some(moving) =
+        moving.filter(|moving| moving.progress.claim == progress.claim && moving.is_needed(&config))
+    {
+        return moving.run(&args.machine, (config, lock), timeout, on_joined);
+    }
     let token = &for_this_host(token, args, progress.admission.as_ref())?;
     let machine = &Machine::new(&args.machine, config, tls_directory, Member::of(token))?;
     if token.rejoins {
         return on_joined(&runtime()?.block_on(rejoin::run(token, machine, progress, timeout))?);
     }
+    disks::mount_recorded(machine)?;
     let mut join = Join { args, token, machine, progress, timeout };
     services::supervise(machine, lock, async |running| join.run(running).await, on_joined)
 }
@@ -129,7 +149,8 @@ fn restart_without(token: &str) -> io::Error {
     }
 }
 
-fn read_token(args: &JoinArgs) -> Result<String, Failure> {
+/// Returns `None` only if the token `is_optional`.
+fn read_token(args: &JoinArgs, is_optional: bool) -> Result<Option<String>, Failure> {
     if let Some(token) = args.token.as_deref().filter(|text| *text != "-") {
         Token::parse(token)?;
         return Err(anyhow::Error::from(restart_without(token)).into());
@@ -139,10 +160,11 @@ fn read_token(args: &JoinArgs) -> Result<String, Failure> {
     let inherited = inherited.filter(|_| args.token.is_none() && args.token_file.is_none());
     let mut text = String::new();
     let read = match (inherited, file) {
-        (Some(text), _) => return Ok(text),
+        (Some(text), _) => return Ok(Some(text)),
         (None, Some(path)) => {
             File::open(path).and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))
         }
+        (None, None) if is_optional && io::stdin().is_terminal() => return Ok(None),
         (None, None) if io::stdin().is_terminal() => {
             eprint!("Join token: ");
             io::stdin().lock().take(TOKEN_BYTES_MAX).read_line(&mut text)
@@ -152,7 +174,8 @@ fn read_token(args: &JoinArgs) -> Result<String, Failure> {
     let source =
         file.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
     let reason = match read {
-        Ok(_) if !text.trim().is_empty() => return Ok(text),
+        Ok(_) if !text.trim().is_empty() => return Ok(Some(text)),
+        Ok(_) if is_optional && file.is_none() => return Ok(None),
         Ok(_) => "it is empty".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -174,22 +197,26 @@ impl<'a> Join<'a> {
             }
             Some(_) => {}
         }
-        checks::options(machine, args, start)?;
+        let layout = checks::options(machine, args, start, self.progress.finished)?;
         // A repeated join starts its servers before it contacts the cluster, which may need them for its quorum.
         let admission = match self.progress.admission.clone() {
             Some(admission) => admission,
             None => self.claim().await?,
         };
+        firewall::advise(machine, args, &admission).await;
         let credentials = Credentials::load(&machine.tls, Mode::Require)?;
         tls::install(Some(credentials.clone()));
         let is_unfinished = !self.progress.finished;
         if is_unfinished {
+            layout.apply(machine)?;
+            layout.label(&admission.cluster)?;
             Settings { args, machine, admission: &admission }.write()?;
             if token.enrols && start == Start::Systemd && machine.member.servers().next().is_some()
             {
                 services::disable_unused(machine).await?;
             }
         }
+        metrics::expose(machine, args, &admission, !is_unfinished)?;
         for service in machine.member.servers() {
             running.start(service, start, machine, is_unfinished).await?;
         }
@@ -209,16 +236,7 @@ impl<'a> Join<'a> {
             let file = quoted(&machine.environment_file().to_string_lossy());
             eprintln!("to use the cluster from a shell, run: set -a; . {file}; set +a");
         }
-        Ok(Joined {
-            name: token.name.clone(),
-            role: token.role.clone(),
-            cluster: admission.cluster,
-            state: if self.progress.finished { "joined" } else { "awaiting-meta-node" },
-            servers: machine.member.servers().map(Service::name).collect(),
-            meta_id: token.runs_meta.then_some(admission.meta_id),
-            config_dir: machine.config.display().to_string(),
-            tls_dir: machine.tls.display().to_string(),
-        })
+        Ok(Joined::of(machine, &admission, self.progress.finished))
     }
 
     fn remote(&self, endpoints: &[String]) -> Remote<'a> {
@@ -255,6 +273,7 @@ impl<'a> Join<'a> {
             address,
             name: machine.member.name.clone(),
             is_witness: machine.member.is_witness,
+            exposes_metrics: reply.exposes_metrics,
         };
         self.progress.admission = Some(admission.clone());
         self.progress.store()?;
@@ -306,4 +325,20 @@ pub struct Joined {
     pub config_dir: String,
     /// Absolute path of the TLS directory.
     pub tls_dir: String,
+}
+
+impl Joined {
+    pub(super) fn of(machine: &Machine, admission: &Admission, is_finished: bool) -> Self {
+        let member = &machine.member;
+        Self {
+            name: member.name.clone(),
+            role: member.role.clone(),
+            cluster: admission.cluster.clone(),
+            state: if is_finished { "joined" } else { "awaiting-meta-node" },
+            servers: member.servers().map(Service::name).collect(),
+            meta_id: member.runs(Service::Meta).then_some(admission.meta_id),
+            config_dir: machine.config.display().to_string(),
+            tls_dir: machine.tls.display().to_string(),
+        }
+    }
 }

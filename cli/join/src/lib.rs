@@ -8,12 +8,17 @@ mod certificates;
 mod checks;
 mod defaults;
 mod disks;
+mod environment;
 mod files;
+mod firewall;
+mod host_service;
 mod join;
 mod machine;
 mod membership;
+mod metrics;
 mod options;
 mod progress;
+mod readdress;
 mod readiness;
 mod rejoin;
 mod remote;
@@ -23,11 +28,15 @@ mod setup;
 mod token;
 
 pub use self::{
-    certificates::{Invite, create_host_token, install_issuer},
+    certificates::{Invite, create_host_token, install_issuer, issue_into, refusal},
     defaults::HostDefaults,
+    disks::{AddDeviceArgs, AddedDevice, CATALOG_SHARE, NewDevice},
+    environment::unit_words,
+    host_service::{HostService, Installed, Unit},
     join::{JoinArgs, Joined, run},
     membership::find_removal,
-    settings::{configured_host_name, quoted},
+    readdress::set_meta_addresses,
+    settings::configured_host_name,
     setup::{NewCluster, SetupArgs, set_up},
     token::{Files, Token, new_secret, sha256},
 };

@@ -22,8 +22,8 @@ use super::{
 };
 
 /// The data directory and the account of the Debian package.
-const SYSTEM_DATA: &str = "/var/lib/tidewater";
-const SYSTEM_USER: &str = "tidewater";
+pub(super) const SYSTEM_DATA: &str = "/var/lib/tidewater";
+pub(super) const SYSTEM_USER: &str = "tidewater";
 
 /// What a machine is to its cluster.
 pub(super) struct Member {
@@ -67,8 +67,13 @@ impl Member {
         if self.is_server() {
             return "server".to_owned();
         }
-        self.name.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "_")
+        file_stem(&self.name)
     }
+}
+
+/// The name of the TLS directory of a client or a service.
+pub(super) fn file_stem(name: &str) -> String {
+    name.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "_")
 }
 
 /// All paths are absolute.
@@ -109,7 +114,7 @@ pub(super) fn lock(config: &Path) -> Result<File, Failure> {
     let file = File::open(config).map_err(|error| files::failed("open", config, error))?;
     file.try_lock().map_err(|error| {
         Failure::new(Code::Conflict, format!("cannot lock {}: {error}", config.display()))
-            .hint("another `tidewater setup` or `join` is running on this machine; wait for it")
+            .hint("another command is changing this machine's configuration; wait for it")
     })?;
     Ok(file)
 }
@@ -155,17 +160,30 @@ impl Machine {
         self.config.join(format!("{}.env", self.member.file_stem()))
     }
 
-    /// `--data-dir` takes precedence over an existing configuration file, which is checked here.
+    /// The data directory under `--data-dir` or its default.
+    pub(super) fn default_data_directory(&self, service: Service) -> PathBuf {
+        self.data.0.join(service.name())
+    }
+
+    /// `--data-dir` takes precedence over an existing configuration file, which is checked here. A chunkserver's
+    /// directory stays if it has data, or is on one of its disks.
     pub(super) fn data_directory(&self, service: Service) -> Result<PathBuf, Failure> {
         let file = self.config_file(service);
+        let is_named = self.data.1;
         let configured = match service {
             _ if !file.exists() => None,
-            Service::Meta => config::read::<MetaFile>(&file)?.data_dir,
-            Service::Chunkserver => config::read::<ChunkserverFile>(&file)?.data_dir,
+            Service::Meta => config::read::<MetaFile>(&file)?.data_dir.filter(|_| !is_named),
+            Service::Chunkserver => {
+                let ChunkserverFile { data_dir, device, .. } = config::read(&file)?;
+                data_dir.filter(|path| {
+                    !is_named
+                        || path.join("catalog").exists()
+                        || device.iter().any(|device| path.parent() == Some(&device.path))
+                })
+            }
             Service::Console(_) => None,
         };
-        let (parent, is_named) = &self.data;
-        absolute(&configured.filter(|_| !is_named).unwrap_or_else(|| parent.join(service.name())))
+        absolute(&configured.unwrap_or_else(|| self.default_data_directory(service)))
     }
 
     /// Writes the certificate last, so that a directory which has one is complete.

@@ -11,7 +11,7 @@ use tidewater_base::{
 };
 
 use super::{
-    disks::Disk,
+    disks::{DiskArg, JournalArg},
     progress::Admission,
     services::Start,
     settings::{PACKAGED_ENDPOINT, meta_address},
@@ -22,9 +22,12 @@ const NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MachineArgs {
-    /// Mounted disk for volume data; TIER is nvme (the default), ssd or hdd (repeatable; default: use --data-dir)
-    #[arg(long = "disk", alias = "disks", value_name = "DIR[:TIER]", value_delimiter = ',')]
-    pub(super) disks: Vec<Disk>,
+    /// Blank block device or mounted directory for volume data; TIER is nvme, ssd or hdd (repeatable; default: use --data-dir)
+    #[arg(long = "disk", alias = "disks", value_name = "DISK[:TIER]", value_delimiter = ',')]
+    pub(super) disks: Vec<DiskArg>,
+    /// The --disk for the journal and the catalog, or `system` (default: the fastest flash disk, unless --data-dir is given)
+    #[arg(long, value_name = "DISK")]
+    pub(super) journal: Option<JournalArg>,
     /// Name of this host in the cluster (default: the name in the token, or the host name)
     #[arg(long, conflicts_with = "host")]
     pub(super) name: Option<String>,
@@ -46,6 +49,9 @@ pub(super) struct MachineArgs {
     /// Addresses of the chunkserver's shards (default: one shard per core, from port 7411 of --address)
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(super) shard_listen: Vec<SocketAddr>,
+    /// Serve metrics on ports 7490 to 7492 of --address, without authentication; after `setup`, joining hosts do so too
+    #[arg(long)]
+    pub(super) expose_metrics: bool,
     /// How to start the servers (default systemd if it runs and has the package's units, or foreground)
     #[arg(long, value_enum, value_name = "HOW")]
     pub(super) start: Option<Start>,
@@ -103,6 +109,6 @@ impl MachineArgs {
         }
         let shown = written.map_or_else(|| ip.to_string(), |written| written.to_string());
         Err(Failure::new(Code::Conflict, format!("this host already has the address {shown}"))
-            .hint("omit --address and --meta-listen; docs/guides/maintenance.md explains how to change addresses"))
+            .hint("omit --address and --meta-listen; `tidewater join --address IP` moves a host that is set up"))
     }
 }

@@ -11,6 +11,7 @@ use tidewater_base::failure::Failure;
 
 use super::{
     files::{self, PRIVATE},
+    settings::configured_host_name,
     token::new_secret,
 };
 
@@ -29,6 +30,9 @@ pub(super) struct Admission {
     pub(super) name: String,
     #[serde(default)]
     pub(super) is_witness: bool,
+    /// Whether the cluster was set up with `--expose-metrics`.
+    #[serde(default)]
+    pub(super) exposes_metrics: bool,
 }
 
 /// The file `setup.json` or `join-ID.json`.
@@ -42,6 +46,9 @@ pub(super) struct Progress {
     /// A join sets it once the TLS directory is complete, and a set-up before it creates any file.
     pub(super) admission: Option<Admission>,
     pub(super) finished: bool,
+    /// Set while `join --address` changes the host's address.
+    #[serde(default)]
+    pub(super) is_moving: bool,
     /// The `--ca` of a set-up.
     pub(super) ca: Option<PathBuf>,
     /// The `--console-listen` of a set-up.
@@ -57,6 +64,30 @@ impl Progress {
         let stored: Self =
             serde_json::from_str(&text).map_err(|error| files::failed("read", &path, error))?;
         Ok(Self { path, ..stored })
+    }
+
+    /// The finished set-ups and joins in a configuration directory.
+    pub(super) fn finished(directory: &Path) -> Vec<(Self, Admission)> {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let loaded = names.filter_map(|name| {
+            let stem = name
+                .strip_suffix(".json")
+                .filter(|stem| *stem == "setup" || stem.starts_with("join-"))?;
+            let progress = Self::load(directory, stem).ok().filter(|progress| progress.finished)?;
+            let admission = progress.admission.clone()?;
+            Some((progress, admission))
+        });
+        loaded.collect()
+    }
+
+    /// The finished command that has made this machine a host of a cluster.
+    pub(super) fn of_server(directory: &Path) -> Option<(Self, Admission)> {
+        let host = configured_host_name(directory);
+        let finished = Self::finished(directory).into_iter();
+        let servers =
+            finished.filter(|(_, found)| found.meta_id != 0 || host.as_ref() == Some(&found.name));
+        servers.max_by_key(|(_, found)| found.meta_id)
     }
 
     pub(super) fn store(&self) -> Result<(), Failure> {

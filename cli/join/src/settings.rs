@@ -11,13 +11,13 @@ use tidewater_base::{
 };
 use tidewater_proto::{
     host_name,
+    shell::quoted,
     tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR},
 };
 use toml::{Table, Value};
 
 use super::{
-    checks::has_data,
-    disks,
+    environment::{variable, with_variables},
     files::{self, PRIVATE, PUBLIC},
     machine::Machine,
     options::MachineArgs,
@@ -30,8 +30,8 @@ pub(super) const PACKAGED_ENDPOINT: &str = "127.0.0.1:7400";
 pub(super) const CONSOLE_LISTEN: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 pub(super) const META_PORT: u16 = 7400;
-const SHARD_PORT: u16 = 7411;
-const ENDPOINT_VARIABLE: &str = "TIDEWATER_ENDPOINT";
+pub(super) const SHARD_PORT: u16 = 7411;
+pub(super) const ENDPOINT_VARIABLE: &str = "TIDEWATER_ENDPOINT";
 /// The packaged settings of the services whose certificate the operator provides.
 const BACKUP_FILES: [&str; 2] = ["backup.env", "backup-schedule.env"];
 
@@ -79,14 +79,8 @@ impl Settings<'_> {
             endpoints.push(meta_address(&machine.config_file(Service::Meta))?);
         }
         if member.runs(Service::Chunkserver) {
-            let devices = self.create_devices()?;
-            let is_new = !has_data(machine, Service::Chunkserver)?;
             self.edit_server(Service::Chunkserver, |table| {
                 self.chunkserver(table, &endpoints);
-                if is_new && !devices.is_empty() {
-                    drop_other_disks(table, &devices);
-                }
-                add_devices(table, devices);
             })?;
         }
         // This reads the earlier endpoints from the gateway's file, and so precedes the change of that file.
@@ -181,22 +175,6 @@ impl Settings<'_> {
         })
     }
 
-    /// Creates the directory of each `--disk`, and returns its `[[device]]`.
-    fn create_devices(&self) -> Result<Vec<Table>, Failure> {
-        let mut devices = Vec::new();
-        for disk in &self.args.disks {
-            let directory = disk.directory()?;
-            files::create_private(&directory, self.machine.owner.as_ref())?;
-            let mut device = Table::new();
-            set(&mut device, "path", directory.to_string_lossy().into_owned());
-            if let Some(tier) = disk.tier {
-                set(&mut device, "tier", tier);
-            }
-            devices.push(device);
-        }
-        Ok(devices)
-    }
-
     fn address(&self) -> IpAddr {
         self.args.address.unwrap_or(self.admission.address)
     }
@@ -283,47 +261,27 @@ impl Settings<'_> {
         }
     }
 
-    /// Changes a TOML file, and points it at the TLS directory. Its comments survive only in `FILE.before-join`.
+    /// Changes a TOML file, and points it at the TLS directory.
     fn edit(&self, path: &Path, change: impl FnOnce(&mut Table)) -> Result<(), Failure> {
-        let mut table = Table::new();
-        if let Some(text) = files::read(path)? {
-            table = config::read(path)?;
-            let saved = path.with_added_extension("before-join");
-            if !saved.exists() && !text.starts_with(HEADER) {
-                files::write(&saved, &text, PRIVATE, None)?;
-            }
-        }
-        change(&mut table);
-        set_in(&mut table, "tls", "dir", &self.machine.tls.to_string_lossy());
-        files::write(path, &format!("{HEADER}{table}"), mode_of(path), None)
+        edit_file(path, |table| {
+            change(table);
+            set_in(table, "tls", "dir", &self.machine.tls.to_string_lossy());
+        })
     }
 }
 
-/// Removes the devices that `--disk` named in an earlier run, so that repeating the command corrects a wrong disk.
-fn drop_other_disks(table: &mut Table, wanted: &[Table]) {
-    let Some(listed) = table.get_mut("device").and_then(Value::as_array_mut) else { return };
-    listed.retain(|device| {
-        let path = device.get("path");
-        let is_from_flag = path
-            .and_then(Value::as_str)
-            .is_some_and(|path| Path::new(path).ends_with(disks::DIRECTORY));
-        !is_from_flag || wanted.iter().any(|other| other.get("path") == path)
-    });
-}
-
-/// A device without a name is known by its position, so the listed ones stay where they are.
-fn add_devices(table: &mut Table, devices: Vec<Table>) {
-    let mut listed = table.get("device").and_then(Value::as_array).cloned().unwrap_or_default();
-    for device in devices {
-        let mut tables = listed.iter_mut().filter_map(Value::as_table_mut);
-        match tables.find(|old| old.get("path") == device.get("path")) {
-            Some(old) => old.extend(device),
-            None => listed.push(Value::Table(device)),
+/// Changes a TOML file. Its comments survive only in `FILE.before-join`.
+pub(super) fn edit_file(path: &Path, change: impl FnOnce(&mut Table)) -> Result<(), Failure> {
+    let mut table = Table::new();
+    if let Some(text) = files::read(path)? {
+        table = config::read(path)?;
+        let saved = path.with_added_extension("before-join");
+        if !saved.exists() && !text.starts_with(HEADER) {
+            files::write(&saved, &text, PRIVATE, None)?;
         }
     }
-    if !listed.is_empty() {
-        set(table, "device", listed);
-    }
+    change(&mut table);
+    files::write(path, &format!("{HEADER}{table}"), mode_of(path), None)
 }
 
 fn write_environment(path: &Path, endpoints: &[String], tls: &Path) -> Result<(), Failure> {
@@ -332,21 +290,9 @@ fn write_environment(path: &Path, endpoints: &[String], tls: &Path) -> Result<()
     set_variables(path, &[(ENDPOINT_VARIABLE, endpoints.as_str()), (DIR_VARIABLE, &*tls)])
 }
 
-/// The last value that an environment file assigns to `name`, with its quotes.
-fn variable<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
-}
-
-/// Sets variables in a file that both a shell and systemd can read.
-fn set_variables(path: &Path, variables: &[(&str, &str)]) -> Result<(), Failure> {
+pub(super) fn set_variables(path: &Path, variables: &[(&str, &str)]) -> Result<(), Failure> {
     let old = files::read(path)?.unwrap_or_default();
-    let is_replaced = |line: &&str| {
-        line.split_once('=').is_some_and(|(old, _)| variables.iter().any(|(name, _)| *name == old))
-    };
-    let mut lines: Vec<_> =
-        old.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
-    lines.extend(variables.iter().map(|(name, value)| format!("{name}={}", quoted(value))));
-    files::write(path, &(lines.join("\n") + "\n"), mode_of(path), None)
+    files::write(path, &with_variables(&old, variables), mode_of(path), None)
 }
 
 const HEADER: &str = "# Written by `tidewater setup` or `join`. You may edit this file; see docs/reference/configuration.md.\n\n";
@@ -357,15 +303,7 @@ fn mode_of(path: &Path) -> u32 {
     path.metadata().map_or(PUBLIC, |old| old.mode() & 0o777)
 }
 
-/// Quotes a word for a shell, if it needs that.
-pub fn quoted(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/.,:_-=@".contains(c)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
-fn set(table: &mut Table, key: &str, value: impl Into<Value>) {
+pub(super) fn set(table: &mut Table, key: &str, value: impl Into<Value>) {
     table.insert(key.to_owned(), value.into());
 }
 

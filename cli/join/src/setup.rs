@@ -26,8 +26,9 @@ use tidewater_proto::{
 use super::{
     address,
     certificates::{HostFiles, Invite, create_host_token, ensure_issuer},
-    checks,
+    checks, disks, firewall,
     machine::{self, Machine, Member},
+    metrics,
     options::MachineArgs,
     progress::{Admission, Progress},
     readiness,
@@ -96,6 +97,7 @@ pub fn set_up(
     timeout: Duration,
     on_ready: impl FnOnce(&NewCluster) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    checks::caller(&args.machine)?;
     let config = machine::config_directory(args.machine.config_dir.as_deref())?;
     let lock = machine::lock(&config)?;
     let progress = Progress::load(&config, "setup")?;
@@ -114,6 +116,7 @@ pub fn set_up(
     let ca = args.ca.clone().or(progress.ca.clone()).unwrap_or_else(|| config.join("ca"));
     let ca = machine::absolute(&ca)?;
     let machine = &Machine::new(&args.machine, config, tls_directory, member)?;
+    disks::mount_recorded(machine)?;
     let mut setup = Setup { args, machine, ca, console, progress, timeout };
     // A prompt must come before the signal handlers, which would keep Ctrl-C from ending it.
     let admission = setup.admission()?;
@@ -165,6 +168,7 @@ impl Setup<'_> {
             address,
             name: machine.member.name.clone(),
             is_witness: false,
+            exposes_metrics: options.expose_metrics,
         })
     }
 
@@ -184,13 +188,16 @@ impl Setup<'_> {
         let args = &self.args.machine;
         let machine = self.machine;
         let start = Start::choose(args.start, machine).await?;
-        checks::options(machine, args, start)?;
+        let layout = checks::options(machine, args, start, self.progress.finished)?;
+        firewall::advise(machine, args, &admission).await;
         let is_unfinished = !self.progress.finished;
         if is_unfinished {
             self.record(&admission)?;
             self.create_certificates(admission.address)?;
+            layout.apply(machine)?;
             Settings { args, machine, admission: &admission }.write()?;
         }
+        metrics::expose(machine, args, &admission, !is_unfinished)?;
         let admin = machine.tls.with_file_name(HOST_ADMIN_DIR);
         tls::install(Some(Credentials::load(admin, Mode::Require)?));
         let endpoint = settings::meta_address(&machine.config_file(Service::Meta))?;
@@ -217,7 +224,11 @@ impl Setup<'_> {
             Settings { args, machine, admission: &admission }.write()?;
         }
         if is_unfinished {
+            layout.label(&admission.cluster)?;
             running.during(ensure_issuer(&cluster, &self.ca)).await?;
+        }
+        if args.expose_metrics || admission.exposes_metrics {
+            cluster.expose_metrics(rpc::Empty {}).await?;
         }
         for service in [Service::Chunkserver, Service::Console(self.console)] {
             running.start(service, start, machine, is_unfinished).await?;

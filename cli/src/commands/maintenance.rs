@@ -1,17 +1,16 @@
 //! `tidewater cluster backup` and `tidewater cluster set-addresses`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::{self, Write as _},
     path::Path,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use serde::Serialize;
 use tidewater_base::status_of;
-use tidewater_client::{Cluster, MetaError};
+use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
 use super::{Context, HostNames, MetaArg};
@@ -22,7 +21,6 @@ use crate::{
 
 /// Timeout for a call to one meta node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Writes a backup to `path`, which appears only once it is complete and durable.
 pub(super) async fn back_up(context: &Context, path: &Path) -> Result<(), Failure> {
@@ -87,54 +85,8 @@ impl MovedNode {
 /// Sends the new addresses to every member, until one of them leads and commits the change.
 pub(super) async fn set_addresses(context: &Context, moved: Vec<MovedNode>) -> Result<(), Failure> {
     let nodes = try_join_all(moved.into_iter().map(MovedNode::resolve)).await?;
-    if nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>().len() < nodes.len() {
-        return Err(Failure::new(Code::Usage, "a meta node is listed twice"));
-    }
-    let mut cluster = None;
-    let mut members = BTreeMap::new();
-    for rpc::MetaNode { id, address, .. } in &nodes {
-        let status = status_of(address).await.map_err(|error| {
-            Failure::from(error).hint(format!("start meta node {id} at {address} first"))
-        })?;
-        let is_member = status.nodes.iter().any(|member| member.id == *id);
-        if status.node != *id
-            || !is_member
-            || *cluster.get_or_insert(status.cluster.clone()) != status.cluster
-        {
-            let message = format!("the node at {address} is not member {id} of this cluster");
-            return Err(Failure::new(Code::Conflict, message).hint("nothing was changed"));
-        }
-        members.extend(status.nodes.into_iter().map(|member| (member.id, member.address)));
-    }
-    members.extend(nodes.iter().map(|node| (node.id, node.address.clone())));
-    let request = rpc::SetMetaAddressesRequest { cluster: cluster.unwrap_or_default(), nodes };
-    let began = Instant::now();
-    loop {
-        let replies =
-            join_all(members.values().map(|address| send_addresses(address, request.clone())))
-                .await;
-        if replies.contains(&Ok(true)) {
-            return context.output.done();
-        }
-        if began.elapsed() >= context.timeout {
-            let errors = replies.into_iter().filter_map(Result::err);
-            return Err(match errors.into_iter().find(|error| !error.is_transient()) {
-                Some(refusal) => refusal.into(),
-                None => Failure::new(Code::TimedOut, "no leader has committed the new addresses")
-                    .hint("list every node that has moved, and check that a majority is running"),
-            });
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
-}
-
-async fn send_addresses(
-    address: &str,
-    request: rpc::SetMetaAddressesRequest,
-) -> Result<bool, MetaError> {
-    let node =
-        Cluster::builder().endpoints([address]).single_node().timeout(NODE_TIMEOUT).build()?;
-    Ok(node.set_meta_addresses(request).await?.committed)
+    tidewater_join::set_meta_addresses(nodes, context.timeout).await?;
+    context.output.done()
 }
 
 #[derive(Serialize)]

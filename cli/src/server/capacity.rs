@@ -11,6 +11,7 @@ use std::{
 };
 
 use tidewater_base::file_system::existing;
+use tidewater_join::CATALOG_SHARE;
 
 /// Unit of `st_blocks` in stat(2), regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -30,12 +31,29 @@ pub(super) struct Reserved {
     pub(super) directory: PathBuf,
     /// Total size once fully allocated.
     pub(super) bytes: u64,
+    /// Space beside the files, into which the catalog can still grow.
+    pub(super) catalog_bytes: u64,
 }
 
 /// A device's directory, and its capacity if one is configured.
 pub(super) struct Claim {
     pub(super) directory: PathBuf,
     pub(super) capacity_bytes: Option<u64>,
+}
+
+/// The space that the catalog still needs for the devices on other file systems. The headroom covers only those on its
+/// own. It is at most half of the file system, so that a device there keeps some capacity.
+pub(super) fn catalog_bytes(all: &[Claim], reserved: &Reserved) -> u64 {
+    let file_system = |path: &Path| existing(path).and_then(fs::metadata).map(|m| m.dev()).ok();
+    let own = file_system(&reserved.directory);
+    let elsewhere = all.iter().filter(|claim| file_system(&claim.directory) != own);
+    // The caller reports a device that cannot be queried.
+    let capacities = elsewhere.filter_map(|claim| bytes(claim, all, reserved).ok());
+    let needed = capacities.fold(0, u64::saturating_add) / CATALOG_SHARE;
+    let space = existing(&reserved.directory).ok().and_then(|path| rustix::fs::statvfs(path).ok());
+    let most = space.map_or(0, |space| space.f_blocks * space.f_frsize / 2);
+    let taken = taken_bytes(&reserved.directory.with_file_name("catalog")).unwrap_or(0);
+    needed.min(most).saturating_sub(taken)
 }
 
 /// The capacity of `device`, which is one of `all`. Devices without a configured capacity share what the others leave
@@ -101,6 +119,7 @@ fn usable_bytes(directory: &Path, taken: u64, reserved: &Reserved) -> io::Result
     let reserved_there = existing(&reserved.directory)?;
     let shares_disk = fs::metadata(there)?.dev() == fs::metadata(reserved_there)?.dev();
     let missing = reserved.bytes.saturating_sub(taken_bytes(&reserved.directory)?);
+    let missing = missing.saturating_add(reserved.catalog_bytes);
     let free = found.f_bavail * found.f_frsize;
     if taken > 0 && free < FULL_BYTES {
         return Ok(sum(
@@ -155,6 +174,23 @@ mod tests {
     fn the_default_capacity_leaves_room_for_the_catalog() {
         let left_mib = |mib: u64| mib - (sum(mib << 20, 0, 0) >> 20);
         assert_eq!([320, 64 << 10, 1 << 20].map(left_mib), [45, 1_280, 16_640]);
+    }
+
+    #[test]
+    fn the_journals_disk_keeps_room_for_the_catalog_of_the_other_disks() {
+        let data = tempfile::tempdir().expect("a directory");
+        let claim = |directory: PathBuf, capacity_bytes| Claim { directory, capacity_bytes };
+        let all = [
+            claim(data.path().join("d0"), None),
+            claim(data.path().join("d1"), Some(1 << 20)),
+            claim("/proc/other-disk".into(), Some(200 << 20)),
+        ];
+        let mut reserved =
+            Reserved { directory: data.path().join("journal"), bytes: 0, catalog_bytes: 0 };
+        assert_eq!(catalog_bytes(&all, &reserved), 1 << 20);
+        assert_eq!(catalog_bytes(&all[..2], &reserved), 0);
+        reserved.catalog_bytes = u64::MAX;
+        assert_eq!(bytes(&all[0], &all, &reserved).expect("answers"), 0);
     }
 
     #[test]

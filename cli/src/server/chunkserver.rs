@@ -2,7 +2,7 @@
 
 use std::{
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::Path,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     ChunkserverVerb, abort_on_panic,
     capacity::{self, Claim, Reserved},
-    file_or_default, memory, mount_points, private,
+    disk_health, file_or_default, memory, mount_points, private,
     resources::Resources,
     rotation, set_up_process,
     sizing::{self, Disks},
@@ -47,8 +47,34 @@ const DEFAULT_META: &str = "127.0.0.1:7400";
 const PROBATION: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
-    let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
-    let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
+    match verb {
+        ChunkserverVerb::Run { config, flags, accept_stale_directory } => {
+            let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(*flags);
+            run_server(file, config.as_deref(), accept_stale_directory)
+        }
+        ChunkserverVerb::CheckDisks { config } => check_disks(&file_or_default(Some(&config))?),
+    }
+}
+
+fn check_disks(file: &ChunkserverFile) -> Result<(), Failure> {
+    let data_dir = required(file.data_dir.clone(), "data-dir")?;
+    let devices = devices_of(file).into_iter().enumerate();
+    let mut directories: Vec<_> =
+        devices.map(|(position, device)| device.locate(position, &data_dir).1).collect();
+    directories.push(data_dir);
+    disk_health::check(&directories)
+}
+
+/// A server without a configured device has one in its data directory.
+fn devices_of(file: &ChunkserverFile) -> Vec<DeviceFile> {
+    if file.device.is_empty() { vec![DeviceFile::default()] } else { file.device.clone() }
+}
+
+fn run_server(
+    file: ChunkserverFile,
+    path: Option<&Path>,
+    accept_stale_directory: bool,
+) -> Result<(), Failure> {
     file.tls.install(&[Role::Server]).inspect_err(|_| {
         if let Some(directory) = file.tls.directory() {
             tidewater_proto::tls::dispute_dates(&directory, &file.meta);
@@ -56,10 +82,9 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     })?;
     install_users("admin-group", file.admin_group.as_deref(), file.allow_plaintext)?;
     let scraping = metrics::Settings::new(file.metrics_listen, file.metrics_group.as_deref())?;
-    check_mounted(config.as_deref(), &file, &give_up_device)?;
-    let mut config = library_config(file)?;
+    check_mounted(path, &file)?;
+    let config = library_config(file)?;
     check_plaintext(&config.shard_listen)?;
-    config.store.given_up = give_up_device;
     set_up_process();
     make_private(&config.store);
     meta_nodes::remember_for_server(config.store.dir.join("meta-nodes"));
@@ -99,8 +124,8 @@ async fn serve(config: ChunkserverConfig, scraping: metrics::Settings) -> Result
     crate::readiness::limit_wait();
     let (figures, shown) = watch::channel(None::<ServerMetrics>);
     let ports = config.shard_listen.iter().chain([&config.listen]).map(SocketAddr::port).collect();
-    let exported =
-        metrics::serve(scraping, DEFAULT_METRICS, ports, move || text(shown.borrow().as_ref()));
+    let pages = metrics::Pages::metrics(move || text(shown.borrow().as_ref()));
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, ports, pages);
     let mut destage = signal(SignalKind::user_defined1()).map_err(anyhow::Error::from)?;
     let requested = figures.subscribe();
     tokio::spawn(async move {
@@ -132,17 +157,13 @@ async fn run_until(
     tidewater_chunkserver::run(config, ready, stop).await
 }
 
-fn check_mounted(
-    config: Option<&Path>,
-    file: &ChunkserverFile,
-    given_up: &[String],
-) -> Result<(), Failure> {
+fn check_mounted(config: Option<&Path>, file: &ChunkserverFile) -> Result<(), Failure> {
     let data_dir = required(file.data_dir.clone(), "data-dir")?;
     let mut directories = vec![data_dir.clone()];
     let mut exempt = Vec::new();
     for (position, device) in file.device.iter().enumerate() {
-        let (name, path) = locate(device, position, &data_dir);
-        if given_up.contains(&name) {
+        let (name, path) = device.locate(position, &data_dir);
+        if file.give_up_device.contains(&name) {
             exempt.push(path.clone());
         }
         directories.push(path);
@@ -167,6 +188,7 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
         shard_listen: shards,
         advertise: file.advertise,
         topology: topology.into(),
+        disks: disk_health::follow(&store),
         store,
         timing: Timing::default(),
         rebuild: RebuildRate {
@@ -183,6 +205,7 @@ fn library_store(
     directory: &Path,
 ) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
     let mut store = StoreConfig::new(directory, 1);
+    store.given_up.clone_from(&file.give_up_device);
     store.fair_sharing = file.fair_sharing.unwrap_or(store.fair_sharing);
     store.warm_secondaries = file.warm_secondaries.unwrap_or(store.warm_secondaries);
     if let Some(interval) = file.scrub_interval {
@@ -218,12 +241,12 @@ fn library_devices(
     file: &ChunkserverFile,
     store: &StoreConfig,
 ) -> Result<Vec<DeviceConfig>, Failure> {
-    let journal = Reserved {
+    let mut journal = Reserved {
         directory: store.dir.join("journal"),
         bytes: store.journal_bytes.saturating_mul(store.shards as u64),
+        catalog_bytes: 0,
     };
-    let devices =
-        if file.device.is_empty() { vec![DeviceFile::default()] } else { file.device.clone() };
+    let devices = devices_of(file);
     let mut configs = Vec::new();
     let mut claims = Vec::new();
     for (position, device) in devices.iter().enumerate() {
@@ -232,6 +255,7 @@ fn library_devices(
         claims.push(Claim { directory: config.path.clone(), capacity_bytes });
         configs.push(config);
     }
+    journal.catalog_bytes = capacity::catalog_bytes(&claims, &journal);
     for (config, claim) in configs.iter_mut().zip(&claims) {
         config.capacity_bytes = capacity::bytes(claim, &claims, &journal)
             .map_err(|e| unusable("device", &config.path, &e))?;
@@ -244,24 +268,13 @@ fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
         .hint("choose a writable directory on a disk")
 }
 
-/// The name and the directory of a device.
-fn locate(file: &DeviceFile, position: usize, data_dir: &Path) -> (String, PathBuf) {
-    let name = file.name.clone().unwrap_or_else(|| format!("d{position}"));
-    let path = if file.path.as_os_str().is_empty() {
-        data_dir.join(&name)
-    } else {
-        data_dir.join(&file.path)
-    };
-    (name, path)
-}
-
 /// The caller must set the capacity, which depends on the other devices.
 fn library_device(
     file: &DeviceFile,
     position: usize,
     data_dir: &Path,
 ) -> Result<DeviceConfig, Failure> {
-    let (name, path) = locate(file, position, data_dir);
+    let (name, path) = file.locate(position, data_dir);
     let seek_us = file.limits.seek_time.map_or(0, |span| span.0.as_micros() as u64);
     if seek_us > 0 && file.limits.iops.is_some() {
         let message = format!("device {name}: seek-time and iops cannot be combined");

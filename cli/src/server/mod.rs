@@ -4,6 +4,7 @@
 mod background_metrics;
 mod capacity;
 mod chunkserver;
+mod disk_health;
 mod export_arg;
 mod gateway;
 pub(crate) mod log;
@@ -65,13 +66,16 @@ pub(crate) enum ChunkserverVerb {
         #[arg(short, long)]
         config: Option<PathBuf>,
         #[command(flatten)]
-        flags: ChunkserverFile,
-        /// If this device's data is missing, rebuild its replicas; a device that is still configured starts empty
-        #[arg(long, value_name = "NAME")]
-        give_up_device: Vec<String>,
+        flags: Box<ChunkserverFile>,
         /// Start from an older copy of the data directory; writes that only the newer one held are lost
         #[arg(long)]
         accept_stale_directory: bool,
+    },
+    /// Record the health of a chunkserver's disks with smartctl; needs root, and the package runs it on a timer
+    CheckDisks {
+        /// The chunkserver's TOML configuration file
+        #[arg(short, long)]
+        config: PathBuf,
     },
 }
 

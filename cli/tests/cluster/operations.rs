@@ -103,6 +103,8 @@ fn needs_no_certificates(title: &str) -> bool {
         DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
     let has_own = has_own || crate::setup::GUIDE.contains(&title);
     let has_own = has_own || crate::setup::TWO_HOSTS_GUIDE.contains(&title);
+    let has_own = has_own || crate::setup::DISKS_GUIDE.contains(&title);
+    let has_own = has_own || title == crate::setup::backups::GUIDE;
     // A replay has no cluster, and `up` has no TLS.
     has_own || [REPLAY, crate::up::SECTION].contains(&title)
 }
@@ -183,17 +185,22 @@ fn every_guide_section_with_commands_is_run() {
             is_run || title == crate::erasure::GUIDE || title == crate::time_to_full::GUIDE;
         let is_run = is_run || SECURITY.contains(&title.as_str());
         let is_run = is_run || SNAPSHOTS.contains(&title.as_str());
-        let is_run = is_run || title == crate::scheduled_backups::GUIDE;
-        let is_run = is_run || title == crate::scheduled_backups::command::GUIDE;
+        let is_run = is_run || title == crate::setup::backups::GUIDE;
         let is_run = is_run || title == crate::snapshot::jobs::GUIDE;
+        let is_run = is_run || crate::snapshot::groups::GUIDE.contains(&title.as_str());
+        let is_run =
+            is_run || crate::scheduled_backups::lost_cluster::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::snapshot::policies::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::telemetry::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::mounting::SECTIONS.contains(&title.as_str());
         let is_run = is_run || crate::limits::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::encryption::GUIDE.contains(&title.as_str());
+        let is_run = is_run || crate::setup::DISKS_GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::setup::TWO_HOSTS_GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::disk_images::MOVING_IN.contains(&title.as_str());
+        let is_run = is_run || title == crate::webhooks::GUIDE;
         let is_run = is_run || title == crate::quota::GUIDE;
+        let is_run = is_run || crate::backup::live::GUIDE.contains(&title.as_str());
         let is_run = is_run || title == crate::boot::SECTION;
         let is_run = is_run || crate::failover::SECTIONS.contains(&title.as_str());
         assert!(is_run, "no test runs the commands of {title:?}");

@@ -1,5 +1,12 @@
 //! `tidewater setup`, and the hosts that join with its token. `make test-package` runs the same under systemd.
 
+mod addresses;
+mod disks;
+
+pub(crate) mod backups;
+
+mod metrics;
+
 use std::{fs, os::unix::net::UnixDatagram};
 
 use serde_json::Value;
@@ -17,6 +24,7 @@ use crate::{
 pub(crate) const GUIDE: [&str; 4] =
     ["Starting a cluster", "Adding servers", "Adding clients", "Managing join tokens"];
 pub(crate) const TWO_HOSTS_GUIDE: [&str; 2] = ["Setting up two hosts", "Growing to three hosts"];
+pub(crate) const DISKS_GUIDE: [&str; 2] = ["Adding a disk", "Replacing a disk"];
 pub(crate) const README_SECTION: &str = "Three hosts in three commands";
 /// The id of a join token in the guide.
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
@@ -46,8 +54,11 @@ impl Hosts {
     /// Prepares a host, and returns the `setup` or `join` command `text` as that host runs it.
     fn command(&mut self, host: &str, text: &str) -> String {
         self.shell.run(&format!(
-            "mkdir -p {host}/etc {host}/srv/nvme0; echo 'journal.size = \"32MiB\"' > {host}/etc/chunkserver.toml"
+            "mkdir -p {host}/etc {host}/srv/nvme0/tidewater; echo 'journal.size = \"32MiB\"' > {host}/etc/chunkserver.toml"
         ));
+        // A directory stands in for the manual's disk, which this machine may really have.
+        let text = text.replace("/dev/nvme0n1", "/srv/nvme0");
+        assert!(!text.contains("/dev/"), "{text}");
         let text = text.replace("/srv/", &format!("{host}/srv/"));
         let text = text.replace("TOKEN", TOKEN).replace(" join", &format!(" join <<<{TOKEN}"));
         let text =
@@ -242,7 +253,7 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     // The former witness starts afresh as a full host, and names a wrong disk at first.
     hosts.kill("small", witness);
     hosts.assert_refused(&format!("{join_witness} --start none"), CONFLICT, "has been revoked");
-    hosts.shell.run("rm -r small/data small/etc/tls small/etc/*.json; mkdir wrong");
+    hosts.shell.run("rm -r small/data small/etc/tls small/etc/*.json; mkdir -p wrong/tidewater");
     let join = hosts.command("small", "tidewater join --voter");
     hosts.shell.run(&format!("{join} --disk wrong --start none"));
     let _voter = hosts.start("small", &format!("{join} --disk small/srv/nvme0"));
@@ -258,7 +269,7 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     let mut hosts = Hosts::new();
     let setup = hosts.command("node1", "tidewater setup --disk /srv/nvme0:SSD -o json");
     hosts.shell.run(
-        "mkdir -p spare used/tidewater; echo kept | tee used/tidewater/slots node1/srv/nvme0/file",
+        "mkdir -p spare/tidewater used/tidewater; echo kept | tee used/tidewater/slots node1/srv/nvme0/file",
     );
     for (flags, code, reason) in [
         ("--disk used", CONFLICT, "is not empty"),
@@ -295,6 +306,7 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     assert!(!receives_ready(&systemd));
 
     hosts.assert_refused(&format!("{setup} --disk spare"), CONFLICT, "other disks");
+    hosts.assert_refused(&setup.replace(":SSD", ":hdd"), CONFLICT, "with the tier ssd");
     hosts.assert_refused(&format!("{setup} --address 127.0.0.2"), CONFLICT, endpoint);
     hosts.assert_refused(&setup.replace("--name node1", "--name x"), CONFLICT, "already named");
     hosts.assert_refused(&setup.replace("node1/etc", "etc2"), CONFLICT, "data of a meta node");

@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,10 @@ pub struct ChunkserverFile {
     /// Time within which the scrub reads all stored data, also under load (default 14d)
     #[arg(long)]
     pub scrub_interval: Option<Span>,
+    /// If this device's data is missing, rebuild its replicas; a device that is still configured starts empty
+    #[arg(long, value_name = "NAME")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub give_up_device: Vec<String>,
     /// Location of the server, used to spread replicas across failure domains
     #[command(flatten)]
     pub topology: TopologyFile,
@@ -150,6 +154,19 @@ pub struct DeviceFile {
     pub limits: LimitsFile,
 }
 
+impl DeviceFile {
+    /// The name and the directory of the device at `position` in its file.
+    pub fn locate(&self, position: usize, data_dir: &Path) -> (String, PathBuf) {
+        let name = self.name.clone().unwrap_or_else(|| format!("d{position}"));
+        let path = if self.path.as_os_str().is_empty() {
+            data_dir.join(&name)
+        } else {
+            data_dir.join(&self.path)
+        };
+        (name, path)
+    }
+}
+
 /// `[device.limits]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
@@ -201,6 +218,7 @@ impl ChunkserverFile {
             rebuild_bytes_per_second_min: flags
                 .rebuild_bytes_per_second_min
                 .or(self.rebuild_bytes_per_second_min),
+            give_up_device: [self.give_up_device, flags.give_up_device].concat(),
             topology: self.topology.overridden(flags.topology),
             fair_sharing: self.fair_sharing,
             warm_secondaries: self.warm_secondaries,

@@ -104,7 +104,7 @@ impl From<OpenError> for Failure {
             ),
             OpenError::Device(DeviceOpenError::Missing { .. }) => (
                 Code::Conflict,
-                "check that the disk is mounted and `path` is unchanged, or use --give-up-device if it is lost",
+                "check that the disk is mounted and `path` is unchanged; if it is lost, use `tidewater device add --replace` or --give-up-device",
             ),
             OpenError::Device(DeviceOpenError::Foreign { .. }) => (
                 Code::Conflict,
@@ -116,7 +116,7 @@ impl From<OpenError> for Failure {
             }
             OpenError::Device(DeviceOpenError::Disk(fault)) if fault.is_disk_fault() => (
                 Code::Conflict,
-                "repair the disk, or use --give-up-device with the device's `name` to have its replicas rebuilt",
+                "repair the disk, or name the device in `tidewater device add --replace` or --give-up-device to have its replicas rebuilt",
             ),
             OpenError::Thread(_) => NO_THREAD,
             OpenError::Folder { .. }

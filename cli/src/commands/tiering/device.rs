@@ -10,7 +10,7 @@ use super::tier_name;
 use crate::{
     commands::{Context, ServerArg, node, segment::actor},
     failure::{Code, Failure},
-    output::item,
+    output::{item, or_dash},
     units::ByteSize,
 };
 
@@ -22,6 +22,8 @@ const STALL_LIMIT: Duration = Duration::from_mins(2);
 pub(crate) enum Verb {
     /// List the devices of all chunkservers
     List,
+    /// Give this host's chunkserver another disk, or replace one; a blank disk is formatted and mounted
+    Add(Box<tidewater_join::AddDeviceArgs>),
     /// Move all chunks off a device to the server's other devices, and keep it empty
     Drain {
         /// Host name, or chunkserver id such as s3
@@ -38,6 +40,9 @@ pub(crate) enum Verb {
 }
 
 pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    if let Verb::Add(args) = &verb {
+        return super::new_device::run(context, args).await;
+    }
     let Verb::Drain { server, device, wait, cancel } = verb else {
         return context.output.list(&list(context).await?);
     };
@@ -78,8 +83,8 @@ async fn await_empty(context: &Context, server: u64, name: &str) -> Result<(), F
 }
 
 async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
-    let mut down = node::list(context).await?;
-    down.retain(|server| !server.alive);
+    let servers = node::list(context).await?;
+    let down: Vec<_> = servers.iter().filter(|server| !server.alive).collect();
     let is_down = |id: u64| down.iter().any(|server| node::id_of(server) == id);
     let view = |usage: rpc::DeviceUsage| {
         let device = usage.device?;
@@ -94,7 +99,10 @@ async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
         let server = usage.server;
         let tier = tier_name(device.tier());
         let rpc::Device { name, capacity_bytes, used_bytes, .. } = device;
-        Some(DeviceView { server, name, tier, state, capacity_bytes, used_bytes })
+        let owner = servers.iter().find(|one| node::id_of(one) == server)?;
+        let host = owner.topology.as_ref().map(|at| at.host.clone()).unwrap_or_default();
+        let backing = node::Backing::of(owner, &name);
+        Some(DeviceView { server, name, tier, state, capacity_bytes, used_bytes, host, backing })
     };
     let mut devices = context.cluster.get_tier_status(rpc::Empty {}).await?.devices;
     // The last report of a server that is down is outdated, or has been dropped.
@@ -119,6 +127,18 @@ struct DeviceView {
     state: &'static str,
     capacity_bytes: u64,
     used_bytes: u64,
+    host: String,
+    #[serde(flatten)]
+    backing: node::Backing,
+}
+
+impl DeviceView {
+    /// A cell with one value for each disk.
+    fn of_disks(&self, value: fn(&node::DiskView) -> String) -> String {
+        let values: Vec<_> =
+            self.backing.disks.iter().map(|disk| or_dash(Some(value(disk)))).collect();
+        or_dash(Some(values.join(",")))
+    }
 }
 
 item! {
@@ -130,4 +150,10 @@ item! {
     "STATE" => self.state,
     "USED" => sizes.show(self.used_bytes),
     "CAPACITY" => sizes.show(self.capacity_bytes),
+    "HOST" => or_dash(Some(&self.host)),
+    "HEALTH" => self.of_disks(|disk| disk.health.to_owned()),
+    "WEAR" => self.of_disks(|disk| or_dash(disk.wear_percent.map(|percent| format!("{percent}%")))),
+    "MODEL" => self.of_disks(|disk| disk.model.clone()),
+    "SERIAL" => self.of_disks(|disk| disk.serial.clone()),
+    "PATH" => or_dash(self.backing.path.as_ref()),
 }

@@ -2,6 +2,7 @@
 
 mod device;
 mod heat;
+mod new_device;
 mod policy;
 mod prediction;
 pub(crate) mod replay;
@@ -18,7 +19,7 @@ pub(crate) enum Noun {
     /// Show and control how chunks are placed on NVMe, SSD and HDD
     #[command(subcommand)]
     Tier(Verb),
-    /// List and drain the chunkservers' devices
+    /// List, add and drain the chunkservers' devices
     #[command(subcommand)]
     Device(device::Verb),
 }
