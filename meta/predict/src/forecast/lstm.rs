@@ -6,6 +6,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
     Config, Context, Forecaster, INDICATORS, Quantiles,
+    math::hypot,
     recurrent::{CELLS, Matrix, Optimiser, RecurrentState, Weights},
     seasonal::Season,
 };
@@ -58,9 +59,7 @@ fn matrix(rows: usize, values: Vec<f32>) -> Matrix {
 
 /// The derivative of the rounded pinball loss with respect to a forecast that is `error` below its target.
 fn pinball_slope(level: f32, error: f32) -> f32 {
-    // `f32::hypot` would need glibc 2.35, which Red Hat 9 lacks. Squares of `f32` values cannot overflow in `f64`.
-    let length = (f64::from(error).powi(2) + f64::from(ROUNDING).powi(2)).sqrt();
-    1.0 - 2.0 * level - error / length as f32
+    1.0 - 2.0 * level - error / hypot(error, ROUNDING)
 }
 
 pub(super) struct Network {

@@ -10,6 +10,7 @@ mod engine;
 mod gate;
 mod hmm;
 mod lstm;
+mod math;
 mod record;
 mod recurrent;
 mod ridge;

@@ -4,7 +4,7 @@
 
 use tidewater_proto::numeric::{Rank, percentile};
 
-use super::{Config, INDICATORS, samples::Samples, seasonal::Season};
+use super::{Config, INDICATORS, math::asinh, samples::Samples, seasonal::Season};
 use crate::{RATE_MAX, mean};
 
 /// The number of recent samples that the per-series models are fitted to.
@@ -23,7 +23,7 @@ pub(super) struct Scale {
 
 impl Scale {
     pub(super) fn apply(self, value: f32) -> f32 {
-        ((value - self.centre) / self.spread).asinh().clamp(-SCALED_MAX, SCALED_MAX)
+        asinh((value - self.centre) / self.spread).clamp(-SCALED_MAX, SCALED_MAX)
     }
 
     pub(super) fn invert(self, scaled: f32) -> f32 {
