@@ -16,10 +16,20 @@ interface Space {
   usedBytes: number;
 }
 
+interface Disk {
+  node: string;
+  model: string;
+  serial: string;
+  wearPercent: number | null;
+  health: string;
+}
+
 interface Device extends Space {
   name: string;
   tier: string;
   failed: boolean;
+  path: string | null;
+  disks: Disk[];
 }
 
 interface Server {
@@ -416,6 +426,8 @@ interface Backup {
   volume: string;
   snapshotTime: string;
   dataBytes: number;
+  verified: string | null;
+  damaged: boolean;
   encrypted?: boolean;
 }
 

@@ -7,7 +7,9 @@ use tidewater_base::{
     file_system::check_on_disk,
     process::stop_signal,
 };
-use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
+use tidewater_meta::{
+    MetaConfig, MetaMetrics, MetaNode, RestoreError, ScrapeTarget, TelemetryConfig,
+};
 use tidewater_proto::{
     rpc::{BackupStatus, Quota, Severity, Standby, Throttling, VolumeLimits},
     tls::Role,
@@ -100,6 +102,7 @@ async fn serve(
     let times_to_full = node.time_to_full_source();
     let findings = node.findings_source();
     let backups = node.backups_source();
+    let repository_checks = node.repository_checks_source();
     let standbys = node.standbys_source();
     let limits = node.limits_source();
     let quotas = node.quotas_source();
@@ -115,11 +118,15 @@ async fn serve(
             &quotas(),
         );
         add_local_reads(&mut out, local_reads());
+        add_repository_checks(&mut out, &repository_checks());
         out.finish()
     };
     // Rendering makes passes over the state, and this runtime runs Raft.
     let render = move || tokio::task::block_in_place(&render);
-    let exported = metrics::serve(scraping, DEFAULT_METRICS, Vec::new(), render);
+    let targets = node.targets_source();
+    let pages = metrics::Pages::metrics(render)
+        .targets(move || discovery_document(&tokio::task::block_in_place(&targets)));
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, Vec::new(), pages);
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = node.failed() => Err(error.into()),
@@ -127,6 +134,15 @@ async fn serve(
     };
     node.stop().await;
     ended
+}
+
+/// The format of Prometheus's HTTP service discovery. A label `role` would clash with that of some metrics.
+fn discovery_document(targets: &[ScrapeTarget]) -> String {
+    let group = |ScrapeTarget { address, role, host }: &ScrapeTarget| {
+        let labels = serde_json::json!({ "host": host, "__meta_tidewater_role": role });
+        serde_json::json!({ "targets": [address], "labels": labels })
+    };
+    targets.iter().map(group).collect::<serde_json::Value>().to_string()
 }
 
 fn exposition(
@@ -146,6 +162,16 @@ fn exposition(
         ("tidewater_raft_applied_index", "Last entry applied.", m.applied),
         ("tidewater_raft_snapshot_index", "Last entry in the snapshot.", m.snapshot),
         ("tidewater_raft_is_leader", "Whether this node leads.", m.is_leader.into()),
+        (
+            "tidewater_raft_follows_leader",
+            "Whether this node hears a leader.",
+            m.follows_leader.into(),
+        ),
+        (
+            "tidewater_raft_lacks_quorum",
+            "Whether this leader has lost its quorum.",
+            m.lacks_quorum.into(),
+        ),
         ("tidewater_attachments", "Attachments of volumes.", m.attachments),
         ("tidewater_learners", "Replicas that are catching up.", m.learners),
         ("tidewater_copies_retired", "Retired replicas awaiting deletion.", m.copies_retired),
@@ -153,6 +179,11 @@ fn exposition(
     ];
     for (name, help, value) in gauges {
         out.gauge(name, help).set(value as f64);
+    }
+    let failovers =
+        out.counter("tidewater_program_failovers_total", "Automatic failovers of a program.");
+    for (program, total) in &m.program_failovers {
+        failovers.sample(&[("program", program.as_str())], *total as f64);
     }
     let volumes = out.gauge("tidewater_volumes", "Volumes by state.");
     volumes.sample(&[("state", "present")], m.volumes as f64);
@@ -205,6 +236,23 @@ fn add_local_reads(out: &mut Exposition, mut volumes: Vec<(String, f64)>) {
     let local = out.gauge("tidewater_volume_local_read_ratio", help);
     for (volume, share) in volumes.into_iter().take(SERIES_MAX) {
         local.sample(&[("volume", volume.as_str())], share);
+    }
+}
+
+fn add_repository_checks(out: &mut Exposition, checks: &[tidewater_proto::rpc::RepositoryCheck]) {
+    let help =
+        "Unix time at which every undamaged backup in a repository was last known to be intact.";
+    let verified = out.gauge("tidewater_backup_verified_timestamp_seconds", help);
+    for check in checks.iter().filter(|check| check.verified_ms > 0) {
+        let seconds = check.verified_ms / 1_000;
+        verified.sample(&[("repository", check.location.as_str())], seconds as f64);
+    }
+    let help = "Backups in a repository that cannot be restored; only the leader reports them.";
+    let damaged = out.gauge("tidewater_backups_damaged", help);
+    for check in checks {
+        let count = check.damaged.iter().map(|volume| f64::from(volume.count));
+        let count = count.fold(0.0, |total, count| total + count);
+        damaged.sample(&[("repository", check.location.as_str())], count);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Backups of real clusters to a directory and to a real S3 server.
 
+pub(crate) mod live;
 mod standby;
 
 use std::{fs, path::Path};
@@ -194,14 +195,23 @@ fn a_command_names_the_repository_that_it_waits_for() {
 }
 
 #[test]
-fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
-    let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
+fn a_backup_to_s3_is_incremental_repairs_what_it_reuses_and_needs_explicit_credentials() {
+    let Some(weed) = s3::binary().filter(|_| have(&["bash", "curl"])) else { return };
     let mut site = Site::with_volume();
     let directory = site.cluster.directory().to_owned();
-    let _server = s3::start(&weed, &mut site.shell, &directory);
+    let _server = s3::start_remote(&weed, &mut site.shell, &directory, 50 << 20);
     site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}/site a/", s3::BUCKET));
     site.json("backup list", 3);
     let id = site.back_up_twice();
+    let hash = blake3::hash(&site.data[6 * MIB..7 * MIB]).to_hex();
+    site.shell.run(&format!(
+        "curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY -X PUT -d corrupt \
+         -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' $AWS_ENDPOINT_URL/{}/site%20a/objects/{}/{hash}",
+        s3::BUCKET,
+        &hash[..2]
+    ));
+    let repaired = site.json(&format!("backup create {VOLUME}"), 0);
+    assert_eq!(repaired["addedBytes"].as_u64().expect("a number") as usize / MIB, 1);
     site.json(&format!("backup restore {id} copy"), 0);
     site.assert_content("copy", &site.data);
 

@@ -43,8 +43,17 @@ pub struct Claim {
 pub struct Selection {
     /// The ids of the backups to remove, sorted.
     pub removed: Vec<String>,
+    /// Those of them that the operator has named. They are removed even if no other backup is intact.
+    pub named: Vec<String>,
     /// The claims that keep backups which the rules have expired, each with the path of its file.
     pub binding: Vec<(Claim, String)>,
+}
+
+/// Takes the ids of the backups that rules have expired.
+impl From<Vec<String>> for Selection {
+    fn from(removed: Vec<String>) -> Self {
+        Self { removed, ..Self::default() }
+    }
 }
 
 impl Claim {
@@ -138,7 +147,7 @@ pub(crate) async fn honour(
     }
     let mut removed = rules(&spared);
     removed.sort();
-    Ok(Selection { removed, binding })
+    Ok(Selection { removed, binding, named: Vec::new() })
 }
 
 async fn list(repository: &Repository) -> Result<Vec<Entry>, Error> {

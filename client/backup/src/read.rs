@@ -10,7 +10,11 @@ use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 use crate::{
     CONCURRENCY, Error, ErrorKind, Repository, Watcher,
     format::{self, Backup},
-    repository::{damaged, manifest_path, not_authentic, object_path},
+    repository::{OBJECTS, damaged, hash_at, manifest_path, not_authentic, object_path},
+    scrub::{
+        damage,
+        stamps::{Stamps, Subject},
+    },
     suspects,
 };
 
@@ -83,6 +87,9 @@ pub struct Verified {
     /// Why the damaged objects could not be marked, as in a read-only repository. Later backups then still trust them.
     #[serde(skip)]
     pub marking_failure: Option<String>,
+    /// Whether any object is marked as damaged, or was before the verification.
+    #[serde(skip)]
+    pub had_damage: bool,
 }
 
 /// A missing or corrupt file, and the backups that need it.
@@ -105,13 +112,14 @@ fn finding<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
     }
 }
 
-/// Reads every object of one backup, or of all, and checks it against its hash. Marks the damaged objects, so that
-/// the next backup that needs one rewrites it.
+/// Reads every object of one backup, or of all, and checks it against its hash. Marks the damaged objects for
+/// repair, and records the time of the check.
 pub async fn verify(
     repository: &Repository,
     only: Option<&str>,
     watch: Watcher<'_>,
 ) -> Result<Verified, Error> {
+    let mut stamps = Stamps::list(repository, crate::now_ms()).await?;
     let (backups, unreadable) = if let Some(wanted) = only {
         (vec![repository.find(wanted).await?.backup], Vec::new())
     } else {
@@ -169,7 +177,35 @@ pub async fn verify(
             found.entry(object).or_insert(damage).backups.push(id.clone());
         }
     }
+    damaged_hashes.extend(unreadable.iter().map(|(id, _)| suspects::of_manifest(id)));
+    let mut intact: HashSet<_> =
+        checked.iter().filter(|(_, length)| length.is_ok()).map(|(&hash, _)| hash).collect();
+    intact.extend(
+        backups.iter().flat_map(|backup| backup.manifest.indexes.values()).map(|index| index.hash),
+    );
+    let subject = match only {
+        Some(_) => Subject::Backup(backups[0].id.clone()),
+        None => Subject::All,
+    };
+    if subject == Subject::All {
+        // The stamp also vouches for the objects that no backup needs, because a later one may reuse them.
+        let stored = repository.store.list(OBJECTS).await?;
+        let others = stored.iter().filter_map(|file| hash_at(&file.path));
+        let others =
+            others.filter(|hash| !intact.contains(hash) && !checked.contains_key(hash)).collect();
+        damaged_hashes.extend(damage::among(repository, &others, &|_| watch(1.0)).await?);
+        intact.extend(backups.iter().map(|backup| suspects::of_manifest(&backup.id)));
+    }
+    // A repository that cannot be marked is reported below.
+    let mut marks = suspects::list(repository).await.unwrap_or_default();
+    let had_damage = !marks.is_empty() || !damaged_hashes.is_empty();
+    marks.retain(|hash| intact.contains(hash) && !damaged_hashes.contains(hash));
+    suspects::clear(repository, marks).await;
     let marked = suspects::mark(repository, damaged_hashes).await;
+    if marked.is_ok() {
+        // A read-only repository keeps the time of its earlier check.
+        stamps.add(repository, subject).await.ok();
+    }
     let backups = backups.len() + unreadable.len();
     let manifests = unreadable.into_iter().map(|(id, failure)| Damage {
         object: manifest_path(&id),
@@ -186,6 +222,7 @@ pub async fn verify(
         backups,
         chunks: checked.len(),
         damaged: manifests.chain(found.into_values()).chain(slots).collect(),
+        had_damage,
         marking_failure: marked.err().map(|error| error.message),
     })
 }

@@ -21,7 +21,7 @@ pub struct Retention {
     pub keep_within: Option<Duration>,
     /// Apply the rules only to the volumes with this name.
     pub volume: Option<String>,
-    /// Remove these backups, whatever the rules and the claims of schedules say.
+    /// Remove these backups, whatever the rules and the claims of schedules say, and even if no other is intact.
     pub backups: Vec<String>,
 }
 
@@ -48,11 +48,13 @@ impl Retention {
             return Err(repository.unknown(id));
         }
         let rules = |spared: &BTreeSet<String>| self.select_at(catalog, crate::now_ms(), spared);
-        if !self.has_rule() {
+        let selection = if self.has_rule() {
+            claims::honour(repository, lock, catalog, rules).await?
+        } else {
             // Not even a damaged claim may prevent this, or a full repository would stay full.
-            return Ok(Selection { removed: rules(&BTreeSet::new()), binding: Vec::new() });
-        }
-        claims::honour(repository, lock, catalog, rules).await
+            rules(&BTreeSet::new()).into()
+        };
+        Ok(Selection { named: self.backups.clone(), ..selection })
     }
 
     /// Returns the ids to remove, sorted. The rules keep the `spared` backups and their groups.

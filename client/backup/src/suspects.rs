@@ -1,6 +1,7 @@
-//! Marks the objects that a verification has found damaged, so that later backups do not trust them.
+//! Marks the objects that a check has found damaged, so that later backups do not trust them.
 //!
-//! A mark only makes a backup check the object. A stale or forged mark is therefore harmless, and marks need no lock.
+//! A mark makes a backup check the object, and a prune keep an older backup. A stale or forged mark therefore loses
+//! nothing, and marks need no lock.
 
 use std::collections::HashSet;
 
@@ -9,6 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
     CONCURRENCY, Error, Repository,
+    repository::manifest_path,
     store::{BATCH_MAX, file_name},
 };
 
@@ -16,6 +18,11 @@ const SUSPECTS: &str = "suspects";
 
 fn path(hash: Hash) -> String {
     format!("{SUSPECTS}/{hash}")
+}
+
+/// Stands for an unreadable manifest among the marks, so that a repository without marks has no known damage.
+pub(crate) fn of_manifest(id: &str) -> Hash {
+    blake3::hash(manifest_path(id).as_bytes())
 }
 
 pub(crate) async fn list(repository: &Repository) -> Result<HashSet<Hash>, Error> {

@@ -22,6 +22,8 @@ pub(crate) enum Subject {
     /// A meta node, a chunkserver, a gateway or a client.
     Process,
     Program,
+    /// The address of a backup repository.
+    Repository,
     Tier,
     /// `VOLUME`, `VOLUME#SEGMENT` or `VOLUME@SNAPSHOT`. The finding counts toward the health of that volume.
     Volume,
@@ -133,6 +135,14 @@ macro_rules! findings {
 }
 
 findings! {
+    /// Backups need objects that are missing or corrupt, and that have not been repaired.
+    BackupDamaged = "BACKUP_DAMAGED" {
+        severity: Warning,
+        subject: Repository,
+        source: Check(|state, _| checks::backups::damaged(state)),
+        remedy: "Create a new backup. Then restore the objects that `tidewater backup verify` lists from a copy of the \
+                 repository, or remove the damaged backups with `tidewater backup prune --backup ID`.",
+    }
     /// A volume's expected backup is more than half an interval late in any of its repositories.
     BackupOverdue = "BACKUP_OVERDUE" {
         severity: Warning,
@@ -257,6 +267,14 @@ findings! {
         source: Scan,
         remedy: "Wait until this is the only finding, then replace the disk. If only its file system has turned \
                  read-only, as ext4 often does, stop the server, run `fsck`, mount it again and restart.",
+    }
+    /// A disk has failed its self-assessment, reports a critical warning, or has a growing count of uncorrectable errors.
+    DeviceFailing = "DEVICE_FAILING" {
+        severity: Warning,
+        subject: Disk,
+        source: Check(checks::disks::failing),
+        remedy: "Run the drain command in the message, then replace the disk. Drain one disk at a time, because disks of \
+                 one batch wear out together.",
     }
     /// A device, the journal or the catalog hangs or keeps failing, so its work moves away.
     DeviceSick = "DEVICE_SICK" {
@@ -535,7 +553,8 @@ findings! {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Run `tidewater backup schedule --policies` for the policy's repository, or read its log.",
+        remedy: "Remove the cause that the message quotes. If it quotes none, check that the backup service of the \
+                 policy's repository is running.",
     }
     /// A policy took no snapshot between two of its scheduled times.
     PolicyMissed = "POLICY_MISSED" {
@@ -611,6 +630,13 @@ findings! {
         remedy: "The primary may be waiting for another member, so check the findings of each server in `tidewater \
                  volume map VOLUME`. If the cause is `no space`, make room.",
     }
+    /// A live restore has no job, or its job cannot copy some of the missing data.
+    RestoreStalled = "RESTORE_STALLED" {
+        severity: Error,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Resume the restore, or make its source available. Repair or overwrite damaged ranges.",
+    }
     /// A process lacks the published revocations, or a server lacks those in another's files.
     RevocationsDiffer = "REVOCATIONS_DIFFER" {
         severity: Warning,
@@ -657,6 +683,14 @@ findings! {
         source: NodeTask,
         remedy: "Restart the meta node with the current release.",
     }
+    /// A backup repository may lack the cluster's current settings.
+    SettingsNotBackedUp = "SETTINGS_NOT_BACKED_UP" {
+        severity: Warning,
+        subject: Cluster,
+        source: Check(|_, observed| observed.outdated_settings.clone()),
+        remedy: "Do what the message says, or read the log of the backup service. Until then, `tidewater backup \
+                 restore --all` restores earlier settings, or none.",
+    }
     /// A volume has missed its SLO for 30 s.
     SloViolated = "SLO_VIOLATED" {
         severity: Warning,
@@ -670,6 +704,14 @@ findings! {
         subject: VolumeData,
         source: LeaderTask,
         remedy: "Delete the snapshot, and take a new one.",
+    }
+    /// A volume has so many snapshots that new scheduled ones displace those that the rules keep.
+    SnapshotLimitReached = "SNAPSHOT_LIMIT_REACHED" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Delete snapshots, or lower the `--keep` counts of the volume's policies and schedule. \
+                 `tidewater policy list --volume VOLUME` shows the policies.",
     }
     /// A reader has kept an expired snapshot for one interval of its schedule, and at least 30 s.
     SnapshotRetentionBlocked = "SNAPSHOT_RETENTION_BLOCKED" {
@@ -745,6 +787,14 @@ findings! {
         subject: VolumeData,
         source: Check(checks::layout::volumes_needing_both_hosts),
         remedy: "Add a third storage host. To stay with two and a witness, run `volume set NAME --replicas 2`.",
+    }
+    /// The leader's requests to a webhook have failed for a minute.
+    WebhookFailing = "WEBHOOK_FAILING" {
+        severity: Warning,
+        subject: Cluster,
+        source: LeaderTask,
+        remedy: "Repair the receiver, or set another URL with `tidewater webhook set`. Queued notifications are then \
+                 delivered.",
     }
     /// A witness shares its host with a chunkserver, so it cannot break a tie when that host fails.
     WitnessOnStorageHost = "WITNESS_ON_STORAGE_HOST" {

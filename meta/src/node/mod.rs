@@ -271,6 +271,14 @@ impl MetaNode {
         })
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each backup repository whose checks have been reported. There
+    /// are no entries unless this node leads.
+    pub fn repository_checks_source(
+        &self,
+    ) -> impl Fn() -> Vec<rpc::RepositoryCheck> + Send + Sync + 'static {
+        self.leader_source(|node| backups::repository_checks(&node.consensus.view().state))
+    }
+
     /// Like [`metrics_source`](Self::metrics_source), for each standby. There are no entries unless this node leads.
     pub fn standbys_source(&self) -> impl Fn() -> Vec<rpc::Standby> + Send + Sync + 'static {
         self.leader_source(|node| {
@@ -301,6 +309,14 @@ impl MetaNode {
     /// Like [`metrics_source`](Self::metrics_source), for each quota. There are no entries unless this node leads.
     pub fn quotas_source(&self) -> impl Fn() -> Vec<rpc::Quota> + Send + Sync + 'static {
         self.leader_source(|node| quota::list(&node.consensus.view().state))
+    }
+
+    /// Like [`metrics_source`](Self::metrics_source), for the cluster's processes that serve metrics, including those
+    /// that are down. Every node knows them.
+    pub fn targets_source(
+        &self,
+    ) -> impl Fn() -> Vec<metrics::ScrapeTarget> + Send + Sync + 'static {
+        self.source(|node| metrics::scrape_targets(&node.consensus))
     }
 
     /// A callback that returns the default once the node is gone.

@@ -16,6 +16,7 @@ use super::{ClusterState, rows::is_default, standby::Phase, table::tables};
 tables! {
     rows: VolumeId => BackupRow = 110,
     schedules: String => ScheduleRow = 111,
+    checks: String => CheckRow = 112,
 }
 
 /// At least one field is set. All times are Unix milliseconds by a leader's clock.
@@ -112,6 +113,29 @@ pub(crate) struct Report {
     pub(crate) is_partial: bool,
 }
 
+/// What the checks of one repository have found. See `RepositoryCheck` in backups.proto.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CheckRow {
+    pub(crate) verified_ms: u64,
+    /// By the volume's name.
+    pub(crate) damaged: BTreeMap<String, DamagedBackups>,
+}
+
+/// See `DamagedBackups` in backups.proto.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DamagedBackups {
+    pub(crate) count: u32,
+    pub(crate) newest: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CheckReport {
+    pub(crate) location: String,
+    /// The program that reports, or `None` for an admin.
+    pub(crate) program: Option<Grantee>,
+    pub(crate) found: CheckRow,
+}
+
 /// The complete backup with the newest snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastBackup {
@@ -148,6 +172,7 @@ pub(crate) enum Op {
         stored: Stored,
     },
     Report(Box<Report>),
+    ReportCheck(Box<CheckReport>),
     /// Forgets the schedules and backups of the repository at `location`. If `program` is set, forgets only that
     /// program's schedules and the backups of its granted volumes.
     Forget {

@@ -1,12 +1,13 @@
 //! `tidewater backup`.
 
 mod args;
-pub(super) mod create;
-mod destination;
+mod create;
 mod key;
+mod live;
 pub(crate) mod mount;
 pub(super) mod policy;
 mod restore;
+mod restore_all;
 pub(crate) mod slots;
 pub(super) mod tracking;
 mod view;
@@ -17,7 +18,7 @@ use tidewater_backup::{
 
 use tidewater_proto::units::counted;
 
-pub(crate) use self::{args::Location, destination::Destination};
+pub(crate) use self::args::{KEY_FILE, Location, PASSPHRASE_FILE};
 use self::{args::RetentionArgs, view::BackupView};
 use crate::{
     commands::Context,
@@ -26,6 +27,9 @@ use crate::{
     output::{Format, escaped, line},
     progress::Progress,
 };
+
+/// How long a command that needs no cluster waits for one.
+const CLUSTER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
@@ -111,12 +115,18 @@ async fn list(
     volume: Option<String>,
     location: &Location,
 ) -> Result<(), Failure> {
-    let mut catalog = location.open(false).await?.catalog().await?;
+    let repository = location.open(false).await?;
+    let mut catalog = repository.catalog().await?;
     let backups = match volume {
         Some(name) => catalog.of_volumes_named(&name),
         None => std::mem::take(&mut catalog.backups),
     };
-    context.output.list(&backups.into_iter().map(BackupView::from).collect::<Vec<_>>())?;
+    let backups = backup::oldest_first(backups);
+    let integrity = repository.integrity(&backups).await?;
+    let views = backups.into_iter().map(BackupView::from).zip(integrity);
+    context
+        .output
+        .list(&views.map(|(view, known)| view.with_integrity(known)).collect::<Vec<_>>())?;
     catalog.damaged.pop().map_or(Ok(()), |(_, failure)| Err(failure.into()))
 }
 
@@ -127,6 +137,9 @@ async fn verify(
 ) -> Result<(), Failure> {
     let repository = location.open(false).await?;
     let verified = backup::verify(&repository, only.as_deref(), &watcher("verifying")).await?;
+    if verified.had_damage && verified.marking_failure.is_none() {
+        report_integrity(context, &repository, location).await;
+    }
     context.output.one(&verified)?;
     if context.output.format == Format::Table {
         for damage in &verified.damaged {
@@ -148,6 +161,16 @@ async fn verify(
     Err(Failure::new(Code::Unhealthy, message).hint(hint))
 }
 
+/// Updates the cluster's finding at once. Failures are ignored, because neither `verify` nor `prune` needs a cluster.
+async fn report_integrity(context: &Context, repository: &backup::Repository, location: &Location) {
+    let status = context.cluster.status(tidewater_client::rpc::StatusRequest::default());
+    if let Ok(Ok(_)) = tokio::time::timeout(CLUSTER_TIMEOUT, status).await
+        && let Ok(address) = location.address()
+    {
+        Box::pin(backup::report_integrity(&context.cluster, repository, &address)).await.ok();
+    }
+}
+
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let repository = &args.location.open(false).await?;
     let retention = Retention::from(args.retention);
@@ -156,9 +179,7 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
             return Ok(retention.select(repository, lock, catalog).await?);
         };
         let rules = policy::retention_at(&context.cluster, name, &args.location.address()?).await?;
-        let mut selection = Selection::default();
-        selection.removed = rules.select(catalog);
-        Ok(selection)
+        Ok(Selection::from(rules.select(catalog)))
     };
     // The question comes before the lock, so that a prompt does not hold up backups.
     let mut confirmed = None;
@@ -172,22 +193,27 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let watch = watcher("pruning");
     let run = async |lock: Option<&Lock<'_>>| {
         let catalog = repository.catalog().await?;
-        let Selection { mut removed, binding, .. } = select(lock, &catalog).await?;
-        for (claim, file) in binding {
+        let mut selection = select(lock, &catalog).await?;
+        for (claim, file) in &selection.binding {
             eprintln!(
                 "note: the schedule for {:?} keeps further backups; --backup removes them, and if the schedule has \
                  been retired, delete {} from the repository",
                 claim.prefixes,
-                escaped(&file)
+                escaped(file)
             );
         }
-        removed.retain(|id| confirmed.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
-        backup::prune(repository, lock, catalog, removed, &watch).await.map_err(Failure::from)
+        selection
+            .removed
+            .retain(|id| confirmed.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
+        backup::prune(repository, lock, catalog, selection, &watch).await.map_err(Failure::from)
     };
     let pruned = if args.dry_run {
         run(None).await?
     } else {
-        let work = async |lock: &Lock<'_>| run(Some(lock)).await;
+        let work = async |lock: &Lock<'_>| {
+            lock.release_abandoned_pins(&context.cluster).await?;
+            run(Some(lock)).await
+        };
         Lock::hold(repository, Access::Prune, args.break_locks, work).await?
     };
     drop(watch);
@@ -203,6 +229,14 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     }
     for id in &pruned.spared_backups {
         eprintln!("note: backup {id} is kept, because it is being restored or is mounted");
+    }
+    for id in &pruned.last_good_backups {
+        eprintln!(
+            "warning: backup {id} is kept, because newer ones are damaged; --backup removes it"
+        );
+    }
+    if pruned.had_damage && !pruned.dry_run {
+        report_integrity(context, repository, &args.location).await;
     }
     context.output.one(&pruned)
 }

@@ -1,7 +1,7 @@
 //! The output of the backup commands.
 
 use serde::Serialize;
-use tidewater_backup::{Backup, Pruned, Verified};
+use tidewater_backup::{Backup, Integrity, Pruned, Verified};
 
 use crate::output::{item, or_dash, time};
 
@@ -19,6 +19,9 @@ pub(super) struct BackupView {
     data_bytes: u64,
     read_bytes: u64,
     added_bytes: u64,
+    /// When the backup was last known to be intact. Null if that is unknown, or if it is damaged.
+    verified: Option<String>,
+    damaged: bool,
     /// The volumes that were backed up together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     group: Vec<String>,
@@ -40,6 +43,8 @@ impl From<Backup> for BackupView {
             data_bytes: manifest.data_bytes(),
             read_bytes: manifest.read_bytes,
             added_bytes: manifest.added_bytes,
+            verified: manifest.verified_ms.map(time),
+            damaged: false,
             encrypted: manifest.source.keys.is_some(),
             policy: manifest.source.policy.map(|policy| policy.name),
             group: manifest.source.group.into_values().collect(),
@@ -48,6 +53,13 @@ impl From<Backup> for BackupView {
             volume_id: manifest.source.volume_id,
             snapshot: manifest.source.snapshot,
         }
+    }
+}
+
+impl BackupView {
+    pub(super) fn with_integrity(self, integrity: Integrity) -> Self {
+        let verified = if let Integrity::Verified(ms) = integrity { Some(time(ms)) } else { None };
+        Self { verified, damaged: integrity == Integrity::Damaged, ..self }
     }
 }
 
@@ -63,6 +75,8 @@ item! {
     "ADDED" => sizes.show(self.added_bytes),
     "VOLUME ID" => self.volume_id,
     "POLICY" => or_dash(self.policy.as_ref()),
+    "CLUSTER" => self.cluster,
+    "VERIFIED" => if self.damaged { "damaged".to_owned() } else { or_dash(self.verified.as_ref()) },
 }
 
 #[derive(Serialize)]

@@ -34,11 +34,20 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status MetaProbes/ProbeMeta"),
     (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection Backups/ListStandbyProblems"),
     (&[Role::Admin, Role::Program], "Backups/ReportSchedule Backups/ForgetRepository"),
+    (&[Role::Admin, Role::Program], "Backups/ReportRepositoryCheck"),
     (&[Role::Admin, Role::Server], "Attachments/SyncClients Attachments/ForgetClient"),
     (&[Role::Admin, Role::Server, Role::Viewer], "Attachments/ListClients"),
-    (&Role::ALL, "Backups/ListPolicies Backups/ListPolicyVolumes"),
+    (&Role::ALL, "Backups/ListPolicies Backups/ListPolicyVolumes Backups/GetPolicyVersion"),
+    (&[Role::Admin, Role::Server, Role::Program], "Backups/ReportBackupFailure"),
     (&[Role::Admin], "Backups/SetPolicy Backups/DeletePolicy Backups/AssignPolicy"),
     (&[Role::Admin, Role::Server], "Backups/RecordPolicyBackup"),
+    (&[Role::Admin, Role::Program], "Settings/ReportSettings"),
+    (&[Role::Admin], "Settings/GetSettings Settings/ListRestored Settings/RecordRestoredVolume"),
+    (&[Role::Admin], "Settings/RestoreSetting Snapshots/CloneSnapshotGroup"),
+    (&[Role::Admin, Role::Server], "Snapshots/LockGroupRollback Snapshots/FinishGroupRollback"),
+    (&[Role::Admin, Role::Server, Role::Viewer], "Snapshots/ListSnapshotGroup"),
+    (&Role::ALL, "Jobs/ListLiveSources"),
+    (&[Role::Admin], "Health/SetWebhook Health/TestWebhook Health/ListWebhooks Health/ExposeMetrics"),
     (&Role::ALL, "Certificates/RenewCertificate"),
     (&[Role::Admin], "Certificates/SetIssuer Certificates/GetIssuer Certificates/IssueCertificate"),
     (&[Role::Admin], "Certificates/ListCertificates Certificates/RevokeCertificates"),
@@ -66,6 +75,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Hosts/StartHostMaintenance Hosts/EndHostMaintenance
          Hosts/BeginHostRemoval Hosts/ContinueHostRemoval Hosts/CancelHostRemoval
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport Jobs/CheckImportSpace
+         Jobs/BeginLiveRestore Jobs/ClaimLiveRestore Jobs/ReportLiveRestore Jobs/TakeDemands Jobs/AnswerDemand
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Volumes/StartMigration Volumes/PauseMigration Volumes/ResumeMigration Volumes/RollBackMigration
          Certificates/CreateJoinToken Certificates/ListJoinTokens Certificates/DeleteJoinToken
@@ -88,7 +98,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
          Attachments/AnnounceHandover Attachments/WithdrawHandover Attachments/WatchHandover
          Attachments/ClaimLock Attachments/DeclineClaim Attachments/YieldLock Keys/GetKeys
-         Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
+         Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten Jobs/WantChunk",
     ),
     (
         &[Role::Admin, Role::Server, Role::Viewer],
@@ -173,10 +183,20 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Jobs/BeginJob", BeginJobRequest { session: session }),
         call!("Jobs/LockRollback", AttachmentRequest { session: session }),
         call!("Jobs/ReportJob", JobProgress { session: session }),
+        call!("Jobs/WantChunk", WantChunkRequest { session: session }),
         call!("Snapshots/ListSnapshots", ListSnapshotsRequest { volume: name }),
         call!("Health/ListVolumeHealth", ListVolumeHealthRequest { volume: name }),
         call!("Erasure/ListCodingStatus", ListCodingStatusRequest { volume: name }),
         call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
+        call!("Snapshots/ListSnapshotGroup", SnapshotRequest { volume: name }),
+        call!(
+            "Snapshots/LockGroupRollback",
+            GroupRollbackRequest { sessions: [own.session, session] }
+        ),
+        call!(
+            "Snapshots/FinishGroupRollback",
+            GroupRollbackRequest { sessions: [own.session, session] }
+        ),
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
         call!("Attachments/AnnounceHandover", HandoverRequest { volume: name }),
@@ -360,7 +380,8 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
 /// The methods that a read-only grant allows, whoever holds the session. `Attach` and `Detach` depend on the request.
 const READS: &str = "Meta/GetVolume Meta/GetAttachment Meta/FindSegment Meta/ListSegments Meta/Watch Keys/GetKeys
     Jobs/ListJobs Tiering/GetHeatMap Snapshots/ListSnapshots Snapshots/GetSnapshot Health/ListVolumeHealth
-    Erasure/ListCodingStatus Attachments/GetAncestor Attachments/SyncClients Attachments/ListClients";
+    Snapshots/ListSnapshotGroup
+    Erasure/ListCodingStatus Attachments/GetAncestor Attachments/SyncClients Attachments/ListClients Jobs/WantChunk";
 
 pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Objects) {
     let Objects { own, readable, .. } = objects;

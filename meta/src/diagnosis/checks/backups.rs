@@ -1,13 +1,13 @@
-//! Finds the volumes whose expected backup is overdue, and describes their backup status.
+//! Finds overdue and damaged backups, and describes the backup status of volumes and repositories.
 
 use jiff::Timestamp;
-use tidewater_proto::{ids::VolumeId, rpc, template::former_name};
+use tidewater_proto::{ids::VolumeId, rpc, template::former_name, units::counted};
 
 use crate::{
     diagnosis::Problem,
     state::{
         ClusterState,
-        backup::{Expectation, LastBackup},
+        backup::{DamagedBackups, Expectation, LastBackup},
         job::Task,
     },
 };
@@ -76,6 +76,39 @@ pub(crate) fn overdue(state: &ClusterState, now_ms: u64) -> Vec<Problem> {
         .collect()
 }
 
+/// One problem for each repository and volume with damaged backups.
+pub(crate) fn damaged(state: &ClusterState) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (location, row) in state.policies.backups.checks.iter() {
+        for (volume, DamagedBackups { count, newest }) in &row.damaged {
+            let backups = counted(*count as usize, "backup");
+            let message = if volume.is_empty() {
+                format!("the manifest of {backups} is unreadable; the newest is {newest}")
+            } else {
+                format!("{backups} of volume {volume:?} cannot be restored; the newest is {newest}")
+            };
+            problems.push((location.clone(), message));
+        }
+    }
+    problems
+}
+
+/// What the checks of each repository have found.
+pub(crate) fn repository_checks(state: &ClusterState) -> Vec<rpc::RepositoryCheck> {
+    let describe = |(volume, damaged): (&String, &DamagedBackups)| rpc::DamagedBackups {
+        volume: volume.clone(),
+        count: damaged.count,
+        newest: damaged.newest.clone(),
+    };
+    let rows = state.policies.backups.checks.iter();
+    rows.map(|(location, row)| rpc::RepositoryCheck {
+        location: location.clone(),
+        verified_ms: row.verified_ms,
+        damaged: row.damaged.iter().map(describe).collect(),
+    })
+    .collect()
+}
+
 /// The name and status of each volume outside the trash that has a recorded or an expected backup.
 pub(crate) fn statuses(state: &ClusterState, now_ms: u64) -> Vec<(String, rpc::BackupStatus)> {
     let names = state.index.names.iter();
@@ -113,7 +146,7 @@ mod tests {
     use super::*;
     use crate::{
         state::{
-            backup::{Coverage, Grantee, Op, Report, Stored},
+            backup::{CheckReport, CheckRow, Coverage, Grantee, Op, Report, Stored},
             command::Command,
             outcome::Outcome,
         },
@@ -205,6 +238,32 @@ mod tests {
         assert_eq!(late(&world, 7_000), ["v"]);
         expect(&mut world, None).unwrap();
         assert!(late(&world, 7_000).is_empty());
+    }
+
+    #[test]
+    fn program_states_and_clears_only_the_damage_of_its_own_volumes() {
+        let mut world = World::new(0);
+        let program = || Some(Grantee { name: "p".into(), volumes: vec!["own".into()] });
+        let mut report = |program, volumes: &[&str]| {
+            let entry =
+                |&volume: &&str| (volume.into(), DamagedBackups { count: 2, newest: "b".into() });
+            let found =
+                CheckRow { verified_ms: u64::MAX, damaged: volumes.iter().map(entry).collect() };
+            let report = CheckReport { location: "far".into(), program, found };
+            world.run(Command::Backup(Op::ReportCheck(Box::new(report)))).unwrap();
+            let row = repository_checks(&world.state).remove(0);
+            assert!(row.verified_ms <= world.revision, "a wrong clock cannot postdate a check");
+            row.damaged.into_iter().map(|damaged| damaged.volume).collect::<Vec<_>>()
+        };
+        assert_eq!(report(program(), &["own", "other"]), ["own"]);
+        assert_eq!(report(None, &["own", "other"]), ["other", "own"]);
+        assert_eq!(report(program(), &[]), ["other"]);
+        assert!(damaged(&world.state)[0].1.starts_with("2 backups of volume \"other\""));
+
+        let forget = |program| Command::Backup(Op::Forget { location: "far".into(), program });
+        assert!(world.run(forget(program())).is_err());
+        world.run(forget(None)).unwrap();
+        assert!(damaged(&world.state).is_empty());
     }
 
     #[test]

@@ -132,11 +132,14 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(ADMIN, |s, r: ExpectBackupsRequest| s.volume(&r.volume))
         }
         // The handlers limit these to a program's own schedules and granted volumes.
-        ("Backups", "ReportSchedule" | "ForgetRepository") => only(&[Role::Admin, Role::Program]),
+        ("Backups", "ReportSchedule" | "ReportRepositoryCheck" | "ForgetRepository") => {
+            only(&[Role::Admin, Role::Program])
+        }
         ("Backups", "ListStandbyProblems") => only(ANY),
         ("Backups", "SetPolicy" | "DeletePolicy" | "AssignPolicy") => only(ADMIN),
         // The handlers limit these to a program's granted volumes.
-        ("Backups", "ListPolicies" | "ListPolicyVolumes") => only(ANY),
+        ("Backups", "ListPolicies" | "ListPolicyVolumes" | "GetPolicyVersion") => only(ANY),
+        ("Backups", "ReportBackupFailure") => only(&[Role::Admin, Role::Server, Role::Program]),
         ("Backups", "RecordPolicyBackup") => {
             or_program!(USE, |s, r: RecordPolicyBackupRequest| s.volume_id(r.volume))
         }
@@ -174,6 +177,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("MetaProbes", "ProbeMeta") => only(ANY),
 
         ("Health", "GetHealth") => only(READ),
+        ("Health", "SetWebhook" | "TestWebhook" | "ListWebhooks" | "ExposeMetrics") => only(ADMIN),
         ("Health", "ListVolumeHealth") => {
             or_program!(READ, |s, r: ListVolumeHealthRequest| s.read_volume(&r.volume))
         }
@@ -187,6 +191,13 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
         ("Jobs", "FinishImport" | "CheckImportSpace") => only(ADMIN),
+        ("Jobs", "BeginLiveRestore" | "ClaimLiveRestore" | "ReportLiveRestore") => only(ADMIN),
+        ("Jobs", "TakeDemands" | "AnswerDemand") => only(ADMIN),
+        ("Jobs", "WantChunk") => {
+            or_program!(USE, |s, r: WantChunkRequest| s.read_session(r.session))
+        }
+        // The reply has only fingerprints.
+        ("Jobs", "ListLiveSources") => only(ANY),
 
         // Whoever replaces the slots can make a volume and all its snapshots unreadable.
         ("Keys", "SetKeys") => only(ADMIN),
@@ -216,6 +227,19 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Security", "GetVolumeNames") => only(&[Role::Admin, Role::Server, Role::Program]),
 
+        ("Settings", "GetSettings") => or_program!(ADMIN, |s, _r: GetSettingsRequest| s.settings()),
+        // The handler does not believe a program that cannot read the settings.
+        ("Settings", "ReportSettings") => only(&[Role::Admin, Role::Program]),
+        ("Settings", "ListRestored" | "RecordRestoredVolume" | "RestoreSetting") => only(ADMIN),
+
+        ("Snapshots", "CloneSnapshotGroup") => only(ADMIN),
+        // The handler counts a snapshot outside a program's grants as missing.
+        ("Snapshots", "ListSnapshotGroup") => {
+            or_program!(READ, |s, r: SnapshotRequest| s.read_volume(&r.volume))
+        }
+        ("Snapshots", "LockGroupRollback" | "FinishGroupRollback") => {
+            or_program!(USE, |s, r: GroupRollbackRequest| s.sessions(&r.sessions))
+        }
         ("Snapshots", "CreateSnapshot") => {
             or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))
         }

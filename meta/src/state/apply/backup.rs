@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::{ids::VolumeId, rpc::StandbyProblemKind};
 
-use super::{Step, events::Note, volumes};
+use super::{Step, events::Note, repository_checks, volumes};
 use crate::state::{
     ClusterState,
     backup::{
@@ -47,11 +47,12 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             let has_changed = step.state.policies.backups.schedules.set(report.coverage.key(), row);
             Ok(if has_changed { Applied::Done } else { Applied::Unchanged })
         }
+        Op::ReportCheck(report) => repository_checks::record(step, report),
         Op::Forget { location, program } => forget(step, location, program.as_ref()),
     }
 }
 
-fn is_text(text: &str) -> bool {
+pub(super) fn is_text(text: &str) -> bool {
     text.len() <= LOCATION_BYTES_MAX && !text.contains(char::is_control)
 }
 
@@ -133,7 +134,8 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
     });
     let volumes: Vec<_> = rows.map(|(&id, _)| id).collect();
     let records = policy_records(state, location, program);
-    if schedules.is_empty() && volumes.is_empty() && records.is_empty() {
+    let had_check = repository_checks::forget(step.state, location, program);
+    if schedules.is_empty() && volumes.is_empty() && records.is_empty() && !had_check {
         return Err(Rejected::not_found(format!(
             "the cluster has recorded no schedule or expected backup at {location:?}"
         )));

@@ -14,11 +14,13 @@ mod events;
 pub(crate) mod failover;
 mod handover;
 mod hosts;
+mod inventory;
 pub(crate) mod job;
 pub(crate) mod join;
 mod keys;
 mod layout;
 mod limits;
+mod live;
 pub(crate) mod migration;
 pub(super) mod old_logs;
 mod pins;
@@ -27,17 +29,20 @@ mod programs;
 pub(crate) mod protection;
 mod quota;
 pub(crate) mod recovery;
+pub(crate) mod repository_checks;
 pub(crate) mod restore;
 mod revocations;
 pub(crate) mod segments;
 pub(crate) mod servers;
 pub(crate) mod sets;
+mod settings;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
 pub(crate) mod standby;
 mod templates;
 pub(crate) mod tiering;
 mod volumes;
+mod webhooks;
 
 #[cfg(test)]
 mod audit;
@@ -188,5 +193,8 @@ pub(crate) fn apply(state: &mut ClusterState, revision: Revision, proposal: &Pro
         Command::Handover(op) => handover::apply(step, op),
         Command::Host(op) => hosts::apply(step, op),
         Command::Standby(op) => standby::apply(step, op),
+        Command::Webhooks(op) => webhooks::apply(step, op),
+        Command::Inventory(op) => Ok(inventory::apply(step, op)),
+        Command::Settings(op) => settings::apply(step, op),
     }
 }

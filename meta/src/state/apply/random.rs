@@ -95,6 +95,28 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
     })
 }
 
+fn monitoring_command(name: String, kind: u8) -> Command {
+    use crate::state::{
+        inventory::{self, Entry, Role},
+        webhooks::{Change, Hook, Kind, Op, SecretUrl, Topic},
+    };
+
+    let topic = Topic { subject: name.clone(), ..Topic::default() };
+    let hook = Hook { url: SecretUrl::new(name.clone()), every_ms: 0 };
+    Command::Webhooks(match kind {
+        0 | 1 => Op::Set { kind: Kind::Notifications, hook: Some(hook) },
+        2 => Op::Set { kind: Kind::Notifications, hook: None },
+        3 => Op::Announce(vec![Change::Raise { topic, message: name }]),
+        4 => Op::Announce(vec![Change::Clear { key: topic.key() }]),
+        5 => Op::Delivered { through: 2 },
+        _ => {
+            let entry =
+                Entry { role: Role::Meta, host: name.clone(), metrics: None, disks: vec![] };
+            return Command::Inventory(inventory::Op::Record(vec![(name, Some(entry))]));
+        }
+    })
+}
+
 fn clients_command(volume: String, id: u64, kind: u8) -> Command {
     use crate::state::clients::{Mark, Op, Stage, Update};
     let client = "192.0.2.7".to_owned();
@@ -131,6 +153,28 @@ fn host_command(id: u64, kind: u8) -> Command {
         4 => Command::Host(Op::FinishRemoval { name }),
         _ => Command::Host(Op::RemoveServers { name }),
     }
+}
+
+/// Restores a volume or a setting of a lost cluster.
+fn settings_command(name: String, id: u64, kind: u8) -> Command {
+    use crate::state::{
+        failover::Definition,
+        settings::{Op, Subject, Value},
+        standby::{Backup, Source},
+    };
+    let cluster = "lost".to_owned();
+    let value = match kind {
+        0 => Value::Program { definition: Box::<Definition>::default(), paused: id == 1 },
+        1 => Value::VolumePolicy(name.clone()),
+        2 => Value::DefaultReplicas(id as u8 * 2),
+        _ => {
+            let source = Source { cluster, volume_id: id, volume: name };
+            let backup = Backup::default();
+            return Command::Settings(Op::RecordVolume { volume: VolumeId(id), source, backup });
+        }
+    };
+    let subject = Subject { kind: kind.to_string(), name, volumes: vec![id] };
+    Command::Settings(Op::Apply { cluster, subject, value })
 }
 
 /// Omits standby updates, which need an ordered series of commands. The standby module's tests cover them.
@@ -184,7 +228,9 @@ fn protection_command(name: String, kind: u8) -> Command {
 }
 
 fn backup_command(name: String, kind: u8) -> Command {
-    use crate::state::backup::{Coverage, LastBackup, Op, Problem, Report, Stored};
+    use crate::state::backup::{
+        CheckReport, CheckRow, Coverage, DamagedBackups, LastBackup, Op, Problem, Report, Stored,
+    };
     let location = "far".to_owned();
     Command::Backup(match kind {
         0 => Op::Forget { location, program: None },
@@ -193,6 +239,11 @@ fn backup_command(name: String, kind: u8) -> Command {
             let last = LastBackup { id: name, snapshot_id: 1, snapshot_ms: 1, finished_ms: 0 };
             let stored = Stored { repository: "r".to_owned(), last };
             Op::RecordIn { volume: VolumeId(1), location, stored }
+        }
+        7 => {
+            let damaged = [(name, DamagedBackups { count: 1, newest: "b".to_owned() })].into();
+            let found = CheckRow { verified_ms: 5, damaged };
+            Op::ReportCheck(Box::new(CheckReport { location, program: None, found }))
         }
         _ => Op::Report(Box::new(Report {
             coverage: Coverage {
@@ -253,10 +304,12 @@ fn step() -> impl Strategy<Value = Step> {
         ].prop_map(|op| Step::Fixed(Command::Layout(op))),
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
-        1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
+        2 => (name(), 1_u64..4, 0_u8..5).prop_map(|(name, id, kind)| Step::Fixed(settings_command(name, id, kind))),
+        1 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
         1 => (name(), 0_u8..6).prop_map(|(name, kind)| Step::Fixed(protection_command(name, kind))),
         2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(certificates_command(name, kind))),
+        2 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(monitoring_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),
         1 => (name(), 1_u64..4, 0_u8..5).prop_map(|(name, id, kind)| Step::Fixed(clients_command(name, id, kind))),
         4 => (name(), 1_u64..5, 0_u8..10).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
@@ -271,6 +324,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (any::<Index>(), any::<Index>()).prop_map(|(segment, replica)| Step::Retire { segment, replica }),
         3 => (any::<Index>(), server).prop_map(|(segment, server)| Step::Deleted { segment, server }),
         2 => (1_u64..9, any::<bool>()).prop_map(|(session, force)| Step::Detach { session, force }),
+        2 => (name(), 1_u64..5, 0_u8..7).prop_map(|(name, id, kind)| Step::Fixed(super::live::tests::any_command(&name, id, kind))),
     ]
 }
 

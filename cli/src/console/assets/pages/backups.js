@@ -5,7 +5,7 @@ import { command } from "../command.js";
 import { bytes, time } from "../format.js";
 import { figureColumn, localList, textColumn } from "../list.js";
 import { read } from "../store.js";
-import { empty, heading, loaded, panel } from "../widgets.js";
+import { badge, empty, heading, loaded, panel } from "../widgets.js";
 
 export const MOUNT_POINT = "/mnt/recovered";
 
@@ -20,6 +20,12 @@ const restoreButton = ({ address }, { id, volume }) =>
 /** @type {(repository: Repository, backup: Backup) => Content} */
 const mountCommand = ({ options }, { id, encrypted }) =>
   command("backup mount", [id, MOUNT_POINT], { ...options, ...(encrypted && { "volume-key-file": "FILE" }) });
+
+/** When the backup was last known to be intact. @type {(backup: Backup) => Content} */
+const verified = (backup) => {
+  if (backup.damaged) return badge("bad", "damaged");
+  return backup.verified ? time(backup.verified) : "not yet";
+};
 
 /** @type {(repository: Repository, id: string, backups: Backup[]) => Content} */
 const backupList = (repository, id, backups) =>
@@ -37,6 +43,7 @@ const backupList = (repository, id, backups) =>
         cell: (one) => time(one.snapshotTime),
       },
       figureColumn("Data", (one) => one.dataBytes, bytes),
+      { title: "Verified", cell: verified },
       { title: "To get a file back", style: "wrapped", cell: (one) => mountCommand(repository, one) },
       ...actionColumn((/** @type {Backup} */ one) => restoreButton(repository, one)),
     ],
