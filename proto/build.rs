@@ -6,7 +6,17 @@ use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::Vis
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 
 /// Types that are also stored as JSON, and their attributes.
-const STORED: [(&str, &str); 9] = [
+const STORED: [(&str, &str); 19] = [
+    (".tidewater.v1.ClusterSettings", SERDE),
+    (".tidewater.v1.ClusterSettings", "#[serde(default)]"),
+    (".tidewater.v1.SettingsContents", SERDE),
+    (".tidewater.v1.SettingsContents", "#[serde(default)]"),
+    (".tidewater.v1.ListedVolume", SERDE),
+    (".tidewater.v1.ListedVolume", "#[serde(default)]"),
+    (".tidewater.v1.Setting", SERDE),
+    (".tidewater.v1.Setting", "#[serde(default)]"),
+    (".tidewater.v1.ListedCertificate", SERDE),
+    (".tidewater.v1.ListedCertificate", "#[serde(default)]"),
     (".tidewater.v1.KeepRules", SERDE),
     (".tidewater.v1.KeepRules", "#[serde(default)]"),
     (".tidewater.v1.PolicySettings", SERDE),
@@ -96,6 +106,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for name in [".tidewater.v1.LocateRequest", ".tidewater.v1.LocateReply"] {
         config.type_attribute(name, "#[derive(Eq)]");
     }
+    config.skip_debug([".tidewater.v1.SecretUrl"]);
     config.bytes(["."]).service_generator(Box::new(Services)).compile_fds(files)?;
     println!("cargo:rerun-if-changed=proto");
     Ok(())

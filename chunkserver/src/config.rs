@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tidewater_proto::rpc::Topology;
+use tidewater_proto::rpc::{DiskReport, Topology};
+use tokio::sync::watch;
 
 use crate::{replica::Timing, shard::RebuildRate, store::StoreConfig};
 
@@ -27,4 +28,6 @@ pub struct ChunkserverConfig {
     pub rebuild: RebuildRate,
     /// Per-shard scrub rate while clients are idle. 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
+    /// The identity and health of the disks, which the server passes on in its heartbeats.
+    pub disks: watch::Receiver<Vec<DiskReport>>,
 }

@@ -15,7 +15,7 @@ use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
         health, host, job, join, join_token, migration, node, policy, predict, program, quota,
-        schedule, segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
+        schedule, segment, snapshot, standby, status, telemetry, tiering, up, vm, volume, webhook,
     },
     console,
     failure::{Code, Failure},
@@ -158,6 +158,9 @@ enum Noun {
     /// Read the audit log
     #[command(subcommand)]
     Event(event::Verb),
+    /// Send findings and failovers to a chat or paging service
+    #[command(subcommand)]
+    Webhook(webhook::Verb),
     /// Show a summary of the cluster
     Status,
     /// Check cluster health; exit with code 6 if there are problems
@@ -446,6 +449,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Failover(noun) => failover::run(&context, noun).await,
             Noun::Vm(vm::Verb::Disk(args)) => vm::disk::run(&context, args).await,
             Noun::Console(console::Verb::Login(args)) => console::link::run(&context, args).await,
+            Noun::Webhook(verb) => webhook::run(&context, verb).await,
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)

@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility | I/O |
 //! | --- | --- | --- |
-//! | `sync`, `threads`, `environment`, `config` | locks, runtimes, clocks and [`MetaConfig`] | clocks |
+//! | `sync`, `threads`, `environment`, `config`, `https` | locks, runtimes, clocks, [`MetaConfig`] and trusted authorities | yes |
 //! | [`predict`] | forecasts and trace replay | no |
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
 //! | `raft` | storage and network for openraft, the applied state, backup and restore | yes |
@@ -31,6 +31,7 @@ mod diagnosis;
 mod environment;
 mod fleet;
 mod health;
+mod https;
 mod issuer;
 mod leader;
 pub mod narrative;
@@ -61,7 +62,11 @@ pub mod predict {
 }
 
 pub use config::{ConfigError, MetaConfig};
-pub use node::{MetaError, MetaNode, metrics::MetaMetrics, run};
+pub use node::{
+    MetaError, MetaNode,
+    metrics::{MetaMetrics, ScrapeTarget},
+    run,
+};
 pub use predictor::isolation::recovers_from_panic;
 pub use raft::{
     image::{CopyLeft, ImageError, Remains, VolumeLeft, write_image},

@@ -69,3 +69,21 @@ tests:
           - { labels: '{alertname="TidewaterProcessDown", instance="c", role="chunkserver"}', value: 1 }
           - { labels: '{alertname="TidewaterProcessDown", instance="g", role="gateway"}', value: 1 }
           - { labels: '{alertname="TidewaterProcessDown", instance="new"}', value: 1 }
+  # Only a follower is scraped. After 20 minutes, the leader is scraped too, but has lost its quorum.
+  - interval: 1m
+    input_series:
+      - { series: 'tidewater_raft_is_leader{instance="follower"}', values: 0x41 }
+      - { series: 'tidewater_raft_follows_leader{instance="follower"}', values: 1x41 }
+      - { series: 'tidewater_raft_lacks_quorum{instance="follower"}', values: 0x41 }
+      - { series: 'tidewater_raft_lacks_quorum{instance="leader"}', values: _x21 1x20 }
+      - { series: 'tidewater_program_failovers_total{program="pg"}', values: 0x10 1x30 }
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="TidewaterLeaderNotScraped"}', value: 1 }
+          - { labels: '{alertname="TidewaterProgramFailedOver"}', value: 1 }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="TidewaterNoLeader"}', value: 1 }

@@ -2,11 +2,26 @@
 groups:
   - name: tidewater
     rules:
+      # A follower vouches for a leader that is not scraped.
       - alert: TidewaterNoLeader
-        expr: 'max(tidewater_raft_is_leader) == 0 or absent(tidewater_raft_is_leader)'
+        expr: >-
+          max(tidewater_raft_is_leader) == 0
+          unless (max(tidewater_raft_follows_leader) == 1 unless max(tidewater_raft_lacks_quorum) == 1)
+          or absent(tidewater_raft_is_leader)
         for: 30s
         labels: { severity: critical }
         annotations: { summary: 'The metadata cluster has no leader, or no meta node can be scraped.' }
+      - alert: TidewaterLeaderNotScraped
+        expr: >-
+          max(tidewater_raft_is_leader) == 0
+          and (max(tidewater_raft_follows_leader) == 1 unless max(tidewater_raft_lacks_quorum) == 1)
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: 'The meta leader is not scraped, so its findings raise no alerts.' }
+      - alert: TidewaterProgramFailedOver
+        expr: 'max by (program) (increase(tidewater_program_failovers_total[15m])) > 0'
+        labels: { severity: warning }
+        annotations: { summary: 'Program {{ $labels.program }} has failed over; `tidewater event list` shows why.' }
       # A dead process exports nothing, so it is recognised by its earlier metrics or by the name of its job.
       - alert: TidewaterProcessDown
         expr: >-

@@ -27,6 +27,7 @@ pub(super) struct HeartbeatStats {
     /// Counters of each shard.
     pub(super) counters: Vec<Arc<ShardCounters>>,
     pub(super) usage: Arc<UsageTable>,
+    pub(super) disks: tokio::sync::watch::Receiver<Vec<rpc::DiskReport>>,
 }
 
 impl HeartbeatStats {
@@ -50,6 +51,7 @@ impl HeartbeatStats {
                 copy_on_write_disks: low_names.filter(|name| host.is_copy_on_write(name)).collect(),
                 low_file_systems,
                 full_disks: host.full.names(),
+                disks: self.disks.borrow().clone(),
                 sick_disks: self.store.watched.sick(),
                 paused_devices: self.store.watched.paused(),
                 paused_replicas: self

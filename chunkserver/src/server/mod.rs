@@ -344,6 +344,7 @@ async fn start(
         latencies: Arc::new(Latencies::default()),
         counters: listeners.iter().map(|_| Arc::new(counters())).collect(),
         usage,
+        disks: config.disks.clone(),
     };
 
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);

@@ -60,6 +60,7 @@ pub(super) async fn run(
             address,
             name: token.name.clone(),
             is_witness: false,
+            exposes_metrics: false,
         });
         progress.store()?;
     }

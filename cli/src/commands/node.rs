@@ -155,6 +155,41 @@ struct DeviceView {
     capacity_bytes: u64,
     used_bytes: u64,
     failed: bool,
+    #[serde(flatten)]
+    backing: Backing,
+}
+
+/// Where a device is stored.
+#[derive(Serialize)]
+pub(crate) struct Backing {
+    /// Absent for a server of release 0.4.0.
+    pub(crate) path: Option<String>,
+    /// Several for a software RAID, and none if they are unknown.
+    pub(crate) disks: Vec<DiskView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DiskView {
+    pub(crate) node: String,
+    pub(crate) model: String,
+    pub(crate) serial: String,
+    pub(crate) wear_percent: Option<u32>,
+    pub(crate) health: &'static str,
+}
+
+impl Backing {
+    pub(crate) fn of(server: &rpc::Server, device: &str) -> Self {
+        let reports = || server.disks.iter().filter(|report| report.device == device);
+        let disks = reports().filter(|report| !report.node.is_empty()).map(|report| DiskView {
+            node: report.node.clone(),
+            model: report.model.clone(),
+            serial: report.serial.clone(),
+            wear_percent: report.wear_percent,
+            health: report.health().label(),
+        });
+        Self { path: reports().next().map(|report| report.path.clone()), disks: disks.collect() }
+    }
 }
 
 impl From<&rpc::Server> for NodeView {
@@ -173,19 +208,20 @@ impl From<&rpc::Server> for NodeView {
             segments: s.segments,
             primaries: s.primaries,
             fragments: s.fragments,
-            devices: s.devices.iter().map(DeviceView::from).collect(),
+            devices: s.devices.iter().map(|device| DeviceView::new(s, device)).collect(),
         }
     }
 }
 
-impl From<&rpc::Device> for DeviceView {
-    fn from(d: &rpc::Device) -> Self {
+impl DeviceView {
+    fn new(server: &rpc::Server, d: &rpc::Device) -> Self {
         Self {
             name: d.name.clone(),
             tier: d.tier().as_str_name().to_lowercase(),
             capacity_bytes: d.capacity_bytes,
             used_bytes: d.used_bytes,
             failed: d.failed,
+            backing: Backing::of(server, &d.name),
         }
     }
 }

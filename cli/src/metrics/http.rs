@@ -1,4 +1,4 @@
-//! The `GET /metrics` endpoint. Each connection serves one request.
+//! The endpoints `GET /metrics` and `GET /targets`. Each connection serves one request.
 
 use std::{net::SocketAddr, os::fd::AsFd as _, sync::Arc, time::Duration};
 
@@ -32,25 +32,45 @@ const PIPE_BYTES: usize = 64 << 10;
 const REFUSAL: &str = "only root, the server's user and its metrics-group may read the metrics; set metrics-group, or \
     choose an address for everyone with metrics-listen\n";
 
-/// Serves `render()` at `/metrics` until the future is dropped.
-pub(crate) async fn serve<F>(
+type Render = Arc<dyn Fn() -> String + Send + Sync>;
+
+/// The functions that render a server's pages.
+pub(crate) struct Pages {
+    metrics: Render,
+    targets: Option<Render>,
+}
+
+impl Pages {
+    pub(crate) fn metrics(render: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self { metrics: Arc::new(render), targets: None }
+    }
+
+    /// Adds the JSON document for Prometheus's HTTP service discovery.
+    pub(crate) fn targets(self, render: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self { targets: Some(Arc::new(render)), ..self }
+    }
+}
+
+/// Serves `pages` until the future is dropped.
+pub(crate) async fn serve(
     listener: TcpListener,
     users: Option<Users>,
-    render: F,
-) -> io::Result<()>
-where
-    F: Fn() -> String + Send + Sync + 'static,
-{
-    let render = Arc::new(render);
-    let metrics = move |ConnectInfo(peer): ConnectInfo<Peer>| async move {
-        if peer.is_admitted {
-            Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], render()))
-        } else {
-            Err((StatusCode::FORBIDDEN, REFUSAL))
-        }
+    pages: Pages,
+) -> io::Result<()> {
+    let page = |content_type: &'static str, render: Render| {
+        get(move |ConnectInfo(peer): ConnectInfo<Peer>| async move {
+            if peer.is_admitted {
+                Ok(([(header::CONTENT_TYPE, content_type)], render()))
+            } else {
+                Err((StatusCode::FORBIDDEN, REFUSAL))
+            }
+        })
     };
-    let router = Router::new()
-        .route("/metrics", get(metrics))
+    let mut router = Router::new().route("/metrics", page(CONTENT_TYPE, pages.metrics));
+    if let Some(targets) = pages.targets {
+        router = router.route("/targets", page("application/json", targets));
+    }
+    let router = router
         .fallback(|| async { (StatusCode::NOT_FOUND, "see /metrics\n") })
         .layer(map_response(close_connection))
         .into_make_service_with_connect_info::<Peer>();
@@ -167,7 +187,11 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let body = "tide 1\n".repeat(PIPE_BYTES);
         let served = body.clone();
-        tokio::spawn(serve(listener, Some(Users::default()), move || served.clone()));
+        tokio::spawn(serve(
+            listener,
+            Some(Users::default()),
+            Pages::metrics(move || served.clone()),
+        ));
         let mut clients = Vec::new();
         for _ in 0..=LIMITS.connections {
             clients.push(TcpStream::connect(address).await.expect("connects"));

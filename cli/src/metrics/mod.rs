@@ -9,6 +9,7 @@ pub(crate) use tidewater_client::metrics::Exposition;
 use tidewater_proto::users::Users;
 use tokio::net::TcpListener;
 
+pub(crate) use self::http::Pages;
 use crate::failure::{Code, FREE_ADDRESS, Failure};
 
 /// Distance between fallback ports. A step of ten preserves the last digit, which identifies the role.
@@ -40,15 +41,12 @@ impl Settings {
 ///
 /// If the default port is in use, fallback ports are tried. If none is free, the process runs without
 /// metrics. `reserved` holds the ports that the server itself may have yet to bind.
-pub(crate) async fn serve<F>(
+pub(crate) async fn serve(
     settings: Settings,
     default: impl Into<SocketAddr>,
     reserved: Vec<u16>,
-    render: F,
-) -> Failure
-where
-    F: Fn() -> String + Send + Sync + 'static,
-{
+    pages: Pages,
+) -> Failure {
     let asked = settings.asked;
     let bound = match asked {
         Some(listen) => TcpListener::bind(listen).await,
@@ -67,8 +65,11 @@ where
     };
     if let Ok(listen) = listener.local_addr() {
         tracing::info!(%listen, "metrics");
+        if asked.is_some() {
+            tidewater_proto::health::advertise_metrics(listen);
+        }
     }
-    let result = http::serve(listener, settings.users(), render).await;
+    let result = http::serve(listener, settings.users(), pages).await;
     Failure::new(Code::Other, format!("the metrics server stopped unexpectedly: {result:?}"))
 }
 
@@ -135,23 +136,35 @@ mod tests {
     #[tokio::test]
     async fn metrics_fall_back_from_a_busy_default_port_but_not_from_an_explicit_port() {
         let default = own_loopback();
-        let serving =
-            tokio::spawn(serve(Settings::default(), default, vec![], || "tide 1\n".to_owned()));
+        let serving = tokio::spawn(serve(
+            Settings::default(),
+            default,
+            vec![],
+            Pages::metrics(|| "tide 1\n".to_owned()),
+        ));
         let text = scrape(default).await;
         assert!(text.ends_with("\r\n\r\ntide 1\n"), "{text}");
-        let second =
-            tokio::spawn(serve(Settings::default(), default, vec![], || "tide 2\n".to_owned()));
+        let second = tokio::spawn(serve(
+            Settings::default(),
+            default,
+            vec![],
+            Pages::metrics(|| "tide 2\n".to_owned()),
+        ));
         let text = scrape((default.ip(), default.port() + PORT_STEP).into()).await;
         assert!(text.ends_with("\r\n\r\ntide 2\n"), "{text}");
         second.abort();
 
         let at = |address| Settings { asked: Some(address), group: None };
-        let asked = serve(at(default), ([127, 0, 0, 1], 1), vec![], String::new).await;
+        let asked =
+            serve(at(default), ([127, 0, 0, 1], 1), vec![], Pages::metrics(String::new)).await;
         assert_eq!(asked.code, Code::Usage);
         assert!(asked.message.contains("metrics-listen") && asked.hint.is_some(), "{asked:?}");
         serving.abort();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let other = listener.local_addr().expect("bound");
-        assert_eq!(serve(at(other), default, vec![], String::new).await.code, Code::Usage);
+        assert_eq!(
+            serve(at(other), default, vec![], Pages::metrics(String::new)).await.code,
+            Code::Usage
+        );
     }
 }

@@ -228,11 +228,12 @@ async fn serve(
     gateway = one_client.into_iter().fold(gateway, Gateway::one_client);
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
-    let exported = metrics::serve(scraping, DEFAULT_METRICS, ports, move || {
+    let pages = metrics::Pages::metrics(move || {
         let mut out = Exposition::default();
         metrics::build_info(&mut out, "gateway");
         out.finish() + &figures.prometheus_text()
     });
+    let exported = metrics::serve(scraping, DEFAULT_METRICS, ports, pages);
     let ready = move |listeners: &Listeners| {
         tracing::info!(tcp = ?listeners.addresses(), ?meta, "accepting NBD clients");
         crate::readiness::report();

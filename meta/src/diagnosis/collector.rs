@@ -115,7 +115,7 @@ fn keep_worst(worst: &mut BTreeMap<VolumeId, Finding>, volume: VolumeId, finding
 }
 
 /// The volume that a subject names. A volume's own name may contain `#` and `@`, and a snapshot's name `#`.
-fn volume_of(state: &ClusterState, subject: &str) -> Option<VolumeId> {
+pub(crate) fn volume_of(state: &ClusterState, subject: &str) -> Option<VolumeId> {
     let before = |separator| subject.rsplit_once(separator).map(|(name, _)| name);
     let mut names = [Some(subject), before('#'), before('@')].into_iter().flatten();
     names.find_map(|name| state.index.names.get(name)).copied()

@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The latest TLS reports of gateways and clients, which the cluster does not register.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use prost::Message;
 use tidewater_proto::rpc::{CertificateHolder, PresentedCertificate, ProcessReport, TlsHealth};
@@ -49,6 +49,7 @@ struct LatestReport {
     last: Millis,
     tls: TlsHealth,
     wall_ms: u64,
+    metrics: Option<SocketAddr>,
 }
 
 /// Reports by service and process id.
@@ -72,7 +73,8 @@ impl Processes {
             self.pruned = now;
             self.reports.retain(|_, heard| now.saturating_sub(heard.last) < FORGOTTEN_MS);
         }
-        let ProcessReport { mut host, pid, is_gateway, tls, clients, wall_ms } = report;
+        let ProcessReport { mut host, pid, is_gateway, tls, clients, wall_ms, metrics_address } =
+            report;
         // A message of any size would otherwise stay in memory.
         let is_bounded = |client: &PresentedCertificate| client.encoded_len() <= TEXT_BYTES_MAX;
         let clients = clients.into_iter().filter(is_bounded);
@@ -98,6 +100,7 @@ impl Processes {
                     last: now,
                     tls,
                     wall_ms,
+                    metrics: metrics_address.parse().ok(),
                 },
             );
         }
@@ -129,6 +132,18 @@ impl Processes {
             })
         });
         reporters.collect()
+    }
+
+    /// The host and the metrics address of each running gateway. A program may not choose what Prometheus scrapes.
+    pub(crate) fn gateway_metrics(&self, now: Millis) -> Vec<(String, SocketAddr)> {
+        let gateways = self.reports.iter().filter(|((service, _), heard)| {
+            let is_trusted =
+                ["server:", "admin:"].iter().any(|role| service.caller.starts_with(role));
+            service.is_gateway && is_trusted && now.saturating_sub(heard.last) < SILENT_MS
+        });
+        gateways
+            .filter_map(|((service, _), heard)| Some((service.host.clone(), heard.metrics?)))
+            .collect()
     }
 
     /// The running processes, and the connected clients of gateways, whose certificates are `selected`.

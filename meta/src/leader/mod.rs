@@ -2,12 +2,14 @@
 //! meta node, and propose commands only while it leads.
 
 pub(crate) mod absence;
+pub(crate) mod demands;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod holders;
 pub(crate) mod host_names;
+pub(crate) mod inventory;
 pub(crate) mod jobs;
 pub(crate) mod join_tokens;
 pub(crate) mod placement;
@@ -18,4 +20,5 @@ pub(crate) mod space;
 pub(crate) mod tiering;
 pub(crate) mod upgrade;
 pub(crate) mod voters;
+pub(crate) mod webhooks;
 pub(crate) mod witnesses;

@@ -86,6 +86,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::SnapshotChanged, "found clone {id}", "Found clone {id} of {snapshots}"),
     (Kind::SnapshotChanged, "found {place}", "Found {snapshots} {place}"),
     (Kind::BackupChanged, "repository forgotten", "Forgot backup repository {name}"),
+    (Kind::BackupChanged, "restored from {backup}", "Restored volume {name} from {backup}"),
     (Kind::BackupChanged, "not expected", "Backups of {volumes} are no longer expected"),
     (Kind::BackupChanged, "expected every {span} ms", "Backups of {volumes} are expected every {span}"),
     (Kind::StandbyChanged, "follows {source}", "Standby {name} now follows {source}"),
@@ -115,6 +116,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::CertificateAdded, "the issuer is now {issuer}", "The issuer of certificates is now {issuer}"),
     (Kind::CertificateAdded, "certificate {serial}", "Issued certificate {serial} to {name}"),
     (Kind::RevocationsPublished, "revoked certificates: {certificates}", "Published revocation lists that name {certificates}"),
+    (Kind::WebhookChanged, "{change}", "The {subject} webhook was {change}"),
     (Kind::ConsoleAction, "{command}", "Started `{command}` in the console"),
 ];
 

@@ -11,6 +11,7 @@ use crate::{
     raft::Metrics,
     reports::Fleet,
     schedule::{Overview, erasure::status},
+    state::inventory::Role,
     telemetry::Telemetry,
 };
 
@@ -27,6 +28,12 @@ pub struct MetaMetrics {
     pub leader: Option<u64>,
     /// Whether this node is the leader and is in contact with a quorum.
     pub is_leader: bool,
+    /// Whether this node has just heard from the leader, which is another node.
+    pub follows_leader: bool,
+    /// Whether this node is the leader of its term, but has lost its quorum.
+    pub lacks_quorum: bool,
+    /// The automatic failovers of each supervised program.
+    pub program_failovers: Vec<(String, u64)>,
     /// Last log index included in the current snapshot.
     pub snapshot: u64,
     /// Registered chunkservers.
@@ -86,6 +93,8 @@ impl MetaMetrics {
         let mut waiting: BTreeSet<_> = overview.as_deref().map(waiting).unwrap_or_default();
         let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
         waiting.extend(unsettled().filter(|r| !r.is_active()).map(|r| r.segment));
+        let failovers =
+            |name: &String| (name.clone(), state.failover.totals.get(name).copied().unwrap_or(0));
         let trashed = state.index.trashed.len();
         let is_up = |id| overview.as_ref().is_none_or(|d| !d.detector.judge(id, now).is_dead());
         let (bases_degraded, bases_unreadable) = status::count_degraded(state, is_up);
@@ -95,6 +104,11 @@ impl MetaMetrics {
             applied: view.revision().0,
             leader: raft.current_leader,
             is_leader,
+            follows_leader: raft
+                .current_leader
+                .is_some_and(|id| id != consensus.id && consensus.peers.links.hears(id)),
+            lacks_quorum: raft.state.is_leader() && !is_leader,
+            program_failovers: state.failover.programs.keys().map(failovers).collect(),
             snapshot: raft.snapshot.map_or(0, |log_id| log_id.index),
             servers: state.servers.len() as u64,
             servers_alive: overview.as_deref().map(alive),
@@ -114,6 +128,30 @@ impl MetaMetrics {
             fragment_bytes: state.index.erasure.pieces * CHUNK_BYTES,
         }
     }
+}
+
+/// A process whose metrics Prometheus can scrape.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScrapeTarget {
+    /// `host:port`.
+    pub address: String,
+    /// `meta`, `chunkserver` or `gateway`.
+    pub role: &'static str,
+    /// The name of the process's host, if known.
+    pub host: String,
+}
+
+pub(super) fn scrape_targets(consensus: &Consensus) -> Vec<ScrapeTarget> {
+    let state = &consensus.view().state;
+    let targets = state.monitoring.inventory.processes.values().filter_map(|entry| {
+        let role = match entry.role {
+            Role::Meta => "meta",
+            Role::Chunkserver => "chunkserver",
+            Role::Gateway => "gateway",
+        };
+        Some(ScrapeTarget { address: entry.metrics.clone()?, role, host: entry.host.clone() })
+    });
+    targets.collect()
 }
 
 /// The name, limits and throttled time of each limited volume.

@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc::{self, health_server},
 };
 
-use super::{unary_service, wire::find_volume};
+use super::{unary_service, webhooks, wire::find_volume};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     diagnosis::checks::backups,
@@ -16,6 +16,7 @@ use crate::{
         Reviewer, VOLUME_BATCH,
         peers::{self, Probed},
     },
+    state::{command::Command, inventory},
     telemetry::{self, Telemetry},
 };
 
@@ -23,6 +24,14 @@ unary_service! {
     health_server::Health, health_server::HealthServer<Service>;
     get_health(consensus, probed, reviewer; Empty) -> HealthReport;
     list_volume_health(consensus, telemetry, reviewer; ListVolumeHealthRequest) -> ListVolumeHealthReply;
+    set_webhook(consensus; SetWebhookRequest) -> Empty in webhooks;
+    test_webhook(consensus; TestWebhookRequest) -> TestWebhookReply in webhooks;
+    list_webhooks(consensus, deliveries; ListWebhooksRequest) -> ListWebhooksReply in webhooks;
+    expose_metrics(consensus; Empty) -> Empty;
+}
+
+async fn expose_metrics(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Inventory(inventory::Op::ExposeMetrics)).await
 }
 
 /// Runs `work` on a blocking thread, because the review of a large outage would delay heartbeats.

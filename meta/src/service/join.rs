@@ -203,7 +203,9 @@ async fn perform(
     }
     let TokenRow { invitation, meta_id, .. } = row(consensus, &id)?;
     let cluster = consensus.view().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
+    let exposes_metrics = consensus.view().state.monitoring.inventory.exposes_metrics.len() > 0;
     Ok(rpc::JoinReply {
+        exposes_metrics,
         sealed: if request.step() == Step::Claim { invitation.sealed } else { String::new() },
         certificates,
         cluster,

@@ -174,6 +174,9 @@ pub(crate) enum Command {
     Handover(handover::Op),
     Host(hosts::Op),
     Standby(standby::Op),
+    Webhooks(super::webhooks::Op),
+    Inventory(super::inventory::Op),
+    Settings(super::settings::Op),
 }
 
 /// Creates the cluster.
@@ -435,6 +438,9 @@ impl Command {
             Self::Handover(_) => "handover",
             Self::Host(_) => "host",
             Self::Standby(_) => "standby",
+            Self::Webhooks(_) => "webhooks",
+            Self::Inventory(_) => "inventory",
+            Self::Settings(_) => "settings",
         }
     }
 }

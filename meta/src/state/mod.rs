@@ -13,12 +13,14 @@ pub(crate) mod failover;
 pub(crate) mod handover;
 pub(crate) mod hosts;
 pub(crate) mod index;
+pub(crate) mod inventory;
 pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod keys;
 pub(crate) mod layout;
 mod levels;
 pub(crate) mod limits;
+pub(crate) mod live;
 pub(crate) mod migration;
 pub(crate) mod named;
 pub(crate) mod outcome;
@@ -28,12 +30,14 @@ pub(crate) mod protection;
 pub(crate) mod quota;
 pub(crate) mod revocations;
 pub(crate) mod rows;
+pub(crate) mod settings;
 pub(crate) mod size;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
 pub(crate) mod standby;
 pub(crate) mod table;
 pub(crate) mod tiering;
+pub(crate) mod webhooks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,7 +110,13 @@ features! {
         protection: protection::Tables,
         standbys: standby::Tables,
         tiering: tiering::Tables,
+        restored: settings::Tables,
     }
+}
+
+features! {
+    /// How operators learn about problems.
+    Monitoring { webhooks: webhooks::Tables, inventory: inventory::Tables }
 }
 
 /// The result of applying the committed Raft log.
@@ -124,6 +134,7 @@ pub(crate) struct ClusterState {
     pub(crate) recovery: Recovery,
     pub(crate) security: Security,
     pub(crate) policies: Policies,
+    pub(crate) monitoring: Monitoring,
     pub(crate) hosts: hosts::Tables,
     pub(crate) clients: clients::Tables,
     pub(crate) jobs: job::Tables,
@@ -159,6 +170,7 @@ impl Default for ClusterState {
             recovery: Recovery::default(),
             security: Security::default(),
             policies: Policies::default(),
+            monitoring: Monitoring::default(),
             hosts: hosts::Tables::default(),
             clients: clients::Tables::default(),
             jobs: job::Tables::default(),
@@ -209,6 +221,7 @@ impl ClusterState {
                 self.recovery.load(stored, value, hash)
                     || self.security.load(stored, value, hash)
                     || self.policies.load(stored, value, hash)
+                    || self.monitoring.load(stored, value, hash)
                     || self.migrations.load(stored, value, hash)
                     || self.hosts.load(stored, value, hash)
                     || self.clients.load(stored, value, hash)
@@ -268,6 +281,7 @@ impl ClusterState {
         self.recovery.drain(&mut changes, hash);
         self.security.drain(&mut changes, hash);
         self.policies.drain(&mut changes, hash);
+        self.monitoring.drain(&mut changes, hash);
         self.hosts.drain(&mut changes, hash);
         self.clients.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);

@@ -352,6 +352,7 @@ named! {
         BaseChanged = "base-changed",
         FragmentChanged = "fragment-changed",
         ProgramChanged = "program-changed",
+        WebhookChanged = "webhook-changed",
     }
 }
 

@@ -179,6 +179,7 @@ impl Scene {
             hearing: Arc::default(),
             latencies: Arc::default(),
             counters: vec![Arc::default()],
+            disks: tokio::sync::watch::channel(Vec::new()).1,
         };
         let (shard, commands) = Commands::channel();
         let registration =

@@ -9,6 +9,7 @@ pub(crate) mod clients;
 pub(crate) mod clocks;
 pub(crate) mod cpu;
 pub(crate) mod credentials;
+pub(crate) mod disks;
 pub(crate) mod erasure;
 pub(crate) mod hosts;
 pub(crate) mod jobs;

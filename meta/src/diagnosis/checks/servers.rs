@@ -5,6 +5,7 @@ use tidewater_proto::{
     rpc,
 };
 
+use super::disks::location;
 use crate::{
     diagnosis::{Finding, Findings, Observations, Problem},
     fleet::{Statuses, probation::FAILURES},
@@ -33,9 +34,10 @@ pub(crate) fn check_server(findings: &mut Findings, server: &rpc::Server, volume
         add(Finding::NodeFull, volumes, message);
     }
     for device in server.devices.iter().filter(|device| device.failed) {
-        let message = "the device has failed and is out of service";
-        findings
-            .add(Finding::DeviceFailed, &[], || (format!("{id}/{}", device.name), message.into()));
+        let host = server.topology.as_ref().map_or("", |topology| &topology.host);
+        let place = location(host, server.disks.iter().filter(|disk| disk.device == device.name));
+        let message = format!("the device has failed and is out of service{place}");
+        findings.add(Finding::DeviceFailed, &[], || (format!("{id}/{}", device.name), message));
     }
 }
 
@@ -92,8 +94,10 @@ pub(crate) fn sick_devices(state: &ClusterState, observed: &Observations) -> Vec
         let is_sick = |name: &str| health.sick_disks.iter().any(|disk| disk.name == name);
         let paused = health.paused_devices.iter().filter(|disk| !is_sick(&disk.name));
         let sick = health.sick_disks.iter().filter(|disk| !health.full_disks.contains(&disk.name));
+        let host = state.servers.get(&server).map_or("", |row| &row.topology.host);
         for disk in sick.chain(paused) {
-            found.push((format!("{server}/{}", disk.name), disk.reason.clone()));
+            let place = location(host, health.disks.iter().filter(|own| own.device == disk.name));
+            found.push((format!("{server}/{}", disk.name), format!("{}{place}", disk.reason)));
         }
     }
     found

@@ -134,6 +134,7 @@ fn snapshot_that_lacks_a_segment_is_incomplete() {
             expected: 2,
             scheduled: false,
             policy: None,
+            cut_volumes: 0,
             request: 0,
             temporary: false,
             owner: String::new(),
@@ -208,6 +209,40 @@ fn silent_or_full_server_and_failed_device_are_findings() {
     assert_eq!(codes(&findings), ["NODE_FULL", "DEVICE_FAILED", "NODE_DOWN"]);
 }
 
+#[test]
+fn findings_about_a_disk_identify_it_and_name_the_right_drain() {
+    let disk = rpc::DiskReport {
+        device: "d1".into(),
+        path: "/srv/a".into(),
+        serial: "S1".into(),
+        wear_percent: Some(99),
+        health: rpc::DiskHealth::Failing.into(),
+        reason: "worn".into(),
+        ..Default::default()
+    };
+    let mut world = crate::testing::World::new(1);
+    let devices = &mut world.state.servers.get_mut(&ServerId(1)).expect("registered").devices;
+    devices.push(devices[0].clone());
+    let message = |disk: &rpc::DiskReport| {
+        let health = rpc::ProcessHealth { disks: vec![disk.clone()], ..Default::default() };
+        super::disks::failing(&world.state, &observations(&health)).pop().map(|(_, text)| text)
+    };
+    let expected = "worn (host host-1, path /srv/a, serial number S1, wear 99 %); run `tidewater device drain s1 d1`, \
+                    then replace the disk";
+    assert_eq!(message(&disk).as_deref(), Some(expected));
+    let with_journal = message(&rpc::DiskReport { holds_journal: true, ..disk.clone() });
+    assert!(with_journal.is_some_and(|text| text.contains("`tidewater node drain s1`")));
+    assert_eq!(message(&rpc::DiskReport { health: 0, ..disk.clone() }), None);
+
+    let device = rpc::Device { name: "d1".into(), failed: true, ..Default::default() };
+    let server =
+        rpc::Server { alive: true, devices: vec![device], disks: vec![disk], ..Default::default() };
+    let mut findings = Findings::default();
+    check_server(&mut findings, &server, &[]);
+    let message = &findings.groups()[0].findings[0].message;
+    assert!(message.ends_with("(path /srv/a, serial number S1, wear 99 %)"), "{message}");
+}
+
 /// The leader m1, its peer m2 and the chunkserver s1 all report `health`.
 fn observations(health: &rpc::ProcessHealth) -> Observations {
     let mut detector = Detector::new(1_000, 0);
@@ -225,6 +260,7 @@ fn observations(health: &rpc::ProcessHealth) -> Observations {
         servers: Statuses::of_all(&World::new(1).state, &detector, 0),
         detector,
         refused_directories: Vec::new(),
+        outdated_settings: Vec::new(),
         client_credentials: Vec::new(),
         reporting_hosts: BTreeSet::new(),
         expiring_certificates: Vec::new(),

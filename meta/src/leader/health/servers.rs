@@ -17,6 +17,13 @@ pub(crate) fn describe(consensus: &Consensus, fleet: &Fleet) -> Vec<rpc::Server>
     let servers = view.state.servers.iter().map(|(&id, row)| {
         let status = assess(row, &overview.detector, now);
         let load = view.state.index.load(id);
+        let disks = overview.detector.beat(id).map_or_else(
+            || {
+                let recorded = view.state.monitoring.inventory.processes.get(&id.to_string());
+                recorded.iter().flat_map(|entry| &entry.disks).map(Into::into).collect()
+            },
+            |beat| beat.health.disks.clone(),
+        );
         rpc::Server {
             address: Some((&row.address).into()),
             topology: Some((&row.topology).into()),
@@ -30,6 +37,7 @@ pub(crate) fn describe(consensus: &Consensus, fleet: &Fleet) -> Vec<rpc::Server>
             segments: load.copies,
             primaries: load.primaries,
             fragments: view.state.index.erasure.count(id).all,
+            disks,
         }
     });
     servers.collect()

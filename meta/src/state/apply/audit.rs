@@ -81,6 +81,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::BaseChanged
         | K::FragmentChanged
         | K::ProgramChanged
+        | K::WebhookChanged
         | K::ServerRegistered
         | K::ServerCordoned
         | K::ServerUncordoned

@@ -1,12 +1,6 @@
 //! An external time-series database: its HTTP client, and the meaning of its errors.
 
-use std::{
-    error::Error,
-    io::Read as _,
-    iter,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{error::Error, io::Read as _, sync::OnceLock, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode_str;
@@ -14,12 +8,12 @@ use reqwest::{
     blocking::{Client, RequestBuilder},
     redirect,
 };
-use rustls::{ClientConfig, RootCertStore};
 use serde::de::DeserializeOwned;
 
 use super::{
     HistoryBackend, Query, Series, config::split_credentials, influx, prometheus, samples::Sample,
 };
+use crate::https;
 
 /// Distinguishes these series from the metrics that Prometheus scrapes from the servers.
 pub(super) const PREFIX: &str = "tidewater_history_";
@@ -48,10 +42,8 @@ impl HttpError {
         Self { status, message: prefix + &text }
     }
 
-    /// Reports the innermost cause, because the outer messages omit why a connection failed.
     fn unanswered(error: impl Error) -> Self {
-        let cause = iter::successors(error.source(), |&cause| cause.source()).last();
-        Self::new(None, &cause.map_or_else(|| error.to_string(), ToString::to_string))
+        Self::new(None, &https::root_cause(&error))
     }
 
     /// Whether the server refused the samples themselves, so that sending them again cannot succeed.
@@ -70,19 +62,13 @@ impl HttpError {
 
 /// The process's client. It is created on first use, because creating and dropping a client both block.
 ///
-/// It trusts the built-in public authorities, ignores the environment's proxies and follows no redirects.
+/// It ignores the environment's proxies and follows no redirects.
 fn client() -> Result<&'static Client, HttpError> {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     if let Some(client) = CLIENT.get() {
         return Ok(client);
     }
-    #[expect(deprecated, reason = "ring is the only provider in the build")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(HttpError::unanswered)?
-        .with_root_certificates(RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() })
-        .with_no_client_auth();
+    let tls = https::tls_config().map_err(HttpError::unanswered)?;
     let client = Client::builder()
         .tls_backend_preconfigured(tls)
         .user_agent("tidewater")

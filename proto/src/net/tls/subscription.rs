@@ -161,6 +161,7 @@ impl Follower {
             host: host_name::current(),
             pid: std::process::id(),
             wall_ms: clock::now_ms(),
+            metrics_address: crate::health::metrics_address(),
             is_gateway: subscriber == Subscriber::Gateway,
             tls: Some(rpc::TlsHealth { published_hash: self.hash, ..self.credentials.health() }),
             clients: self.credentials.client_certificates(),

@@ -151,6 +151,17 @@ export const servers = (summary) => [
   actions({ "Add a server": addServer(), "Follow the load": command("top", ["servers"], { watch: true }) }),
 ];
 
+/** @type {(title: string, of: (disk: Disk) => string) => Column<Device>} */
+const diskColumn = (title, of) =>
+  textColumn(title, (device) => device.disks.map((disk) => of(disk) || MISSING).join(", ") || MISSING);
+
+/** @type {(device: Device, alive: boolean) => HTMLElement} */
+function deviceBadge({ failed, disks }, alive) {
+  if (failed) return badge("bad", "failed");
+  if (disks.some(({ health }) => health === "failing")) return badge("warning", "failing");
+  return alive ? badge("good", "in service") : badge("muted", "unknown");
+}
+
 /** @type {(server: Server) => Content} */
 const deviceList = ({ id, devices, alive }) =>
   localList(devices, {
@@ -161,12 +172,12 @@ const deviceList = ({ id, devices, alive }) =>
     columns: [
       textColumn("Device", (device) => device.name),
       textColumn("Tier", (device) => device.tier),
-      {
-        title: "State",
-        cell: ({ failed }) =>
-          failed ? badge("bad", "failed") : alive ? badge("good", "in service") : badge("muted", "unknown"),
-      },
+      { title: "State", cell: (device) => deviceBadge(device, alive) },
       spaceColumn((device) => device),
+      textColumn("Path", (device) => device.path ?? MISSING),
+      diskColumn("Model", (disk) => disk.model),
+      diskColumn("Serial number", (disk) => disk.serial),
+      diskColumn("Wear", ({ wearPercent }) => (wearPercent == null ? "" : percent(wearPercent / 100))),
       { title: "To empty", cell: (device) => command("device drain", [`s${id}`, device.name]) },
     ],
   });
