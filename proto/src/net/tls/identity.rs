@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-use crate::users::Stranger;
+use crate::{shell::quoted, users::Stranger};
 
 /// Prefixes of the URI subject alternative names. URIs rather than subject fields carry the role, so that a CA shared
 /// with other services does not grant one by accident.
@@ -14,6 +14,7 @@ const VOLUME_URI: &str = "urn:tidewater:volume:";
 /// were a full grant plus a read-only marker.
 const READ_ONLY_VOLUME_URI: &str = "urn:tidewater:read-only-volume:";
 const PROGRAM_URI: &str = "urn:tidewater:program:";
+const SETTINGS_URI: &str = "urn:tidewater:settings:read";
 
 /// What the holder of a certificate may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,6 +60,8 @@ pub struct Identity {
     pub programs: Vec<String>,
     /// Volumes that a program may only read: names, or prefixes followed by `*`.
     pub read_only_volumes: Vec<String>,
+    /// Whether a program may read the cluster's settings, which a backup service stores in its repository.
+    pub reads_settings: bool,
 }
 
 fn is_granted(grants: &[String], name: &str) -> bool {
@@ -77,6 +80,7 @@ impl Identity {
             volumes,
             programs: Vec::new(),
             read_only_volumes: Vec::new(),
+            reads_settings: false,
         }
     }
 
@@ -90,6 +94,27 @@ impl Identity {
     #[must_use]
     pub fn with_read_only_volumes(self, read_only_volumes: Vec<String>) -> Self {
         Self { read_only_volumes, ..self }
+    }
+
+    /// Sets whether a program may read the cluster's settings.
+    #[must_use]
+    pub fn with_settings(self, reads_settings: bool) -> Self {
+        Self { reads_settings, ..self }
+    }
+
+    /// The command that issues a certificate for this identity, without its `--out`.
+    pub fn issue_command(&self) -> String {
+        let name = quoted(&self.name);
+        let mut words = vec![format!("tidewater cert issue {name} --role {}", self.role.name())];
+        for (flag, grants) in [
+            ("--volume", &self.volumes),
+            ("--read-only-volume", &self.read_only_volumes),
+            ("--program", &self.programs),
+        ] {
+            words.extend(grants.iter().map(|grant| format!("{flag} {}", quoted(grant))));
+        }
+        words.extend(self.reads_settings.then(|| "--read-settings".to_owned()));
+        words.join(" ")
     }
 
     /// Reads the identity from a DER certificate, without verifying the certificate.
@@ -123,6 +148,7 @@ impl Identity {
         let mut volumes = Vec::new();
         let mut read_only = Vec::new();
         let mut programs = Vec::new();
+        let mut reads_settings = false;
         for uri in uris {
             if let Some(text) = uri.strip_prefix(ROLE_URI) {
                 let role = Role::ALL.into_iter().find(|role| role.name() == text);
@@ -133,12 +159,15 @@ impl Identity {
                 read_only.push(decode(text).ok_or("the certificate has a malformed volume grant")?);
             } else if let Some(text) = uri.strip_prefix(PROGRAM_URI) {
                 programs.push(decode(text).ok_or("the certificate has a malformed program grant")?);
+            } else if uri == SETTINGS_URI {
+                reads_settings = true;
             }
         }
         let [role] = roles[..] else {
             return Err("the certificate must have one URI name urn:tidewater:role:ROLE");
         };
-        Ok(Self::new(name, role, volumes).with_programs(programs).with_read_only_volumes(read_only))
+        let identity = Self::new(name, role, volumes).with_programs(programs);
+        Ok(identity.with_read_only_volumes(read_only).with_settings(reads_settings))
     }
 
     /// The URI subject alternative names that encode the role and the grants.
@@ -148,7 +177,8 @@ impl Identity {
         let read_only = self.read_only_volumes.iter();
         let read_only = read_only.map(|name| format!("{READ_ONLY_VOLUME_URI}{}", encode(name)));
         let role = format!("{ROLE_URI}{}", self.role.name());
-        [role].into_iter().chain(grants).chain(read_only).chain(programs).collect()
+        let settings = self.reads_settings.then(|| SETTINGS_URI.to_owned());
+        [role].into_iter().chain(grants).chain(read_only).chain(programs).chain(settings).collect()
     }
 
     /// Whether the subject may read and write the volume called `name`.
@@ -273,11 +303,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn grants_survive_encoding(volumes in prop::collection::vec(".{1,12}", 0..4)) {
+        fn grants_survive_encoding(volumes in prop::collection::vec(".{1,12}", 0..4), settings: bool) {
             let programs = volumes.iter().skip(1).cloned().collect();
             let read_only = volumes.iter().rev().skip(1).cloned().collect();
             let identity = Identity::new("db", Role::Program, volumes).with_programs(programs);
-            let identity = identity.with_read_only_volumes(read_only);
+            let identity = identity.with_read_only_volumes(read_only).with_settings(settings);
             let uris = identity.uris();
             prop_assert!(uris.iter().all(|uri| uri.bytes().all(|byte| byte.is_ascii_graphic())));
             prop_assert_eq!(Identity::from_uris("db", uris.iter().map(String::as_str)), Ok(identity));
