@@ -7,7 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use rustix::mount::{MountPropagationFlags, UnmountFlags};
+use rustix::{
+    fs::{AtFlags, StatxFlags, statx},
+    mount::{MountPropagationFlags, UnmountFlags},
+};
 use serde::{Deserialize, Serialize};
 use tidewater_proto::mount_table::{self, MountInfo};
 
@@ -40,7 +43,7 @@ impl Source {
     /// Opens `directory` if this source is mounted there. Anything else at that path must be left alone.
     pub(crate) fn open_mounted(&self, directory: &Path) -> Result<File> {
         let opened = open(directory)?;
-        let number = opened.metadata()?.dev();
+        let number = device_of(&opened)?;
         let is_own = match self.nbd {
             Some(_) => self
                 .device()
@@ -210,14 +213,31 @@ pub(crate) fn mounted_device(directory: &Path) -> Result<Option<String>> {
     Ok(mounted(directory)?.as_ref().map(device_number))
 }
 
-/// The `major:minor` number of a mount's block device. The table has an anonymous number for btrfs, which can span
-/// several devices.
+/// The `major:minor` number of a mount's block device.
 pub(crate) fn device_number(row: &MountInfo) -> String {
-    let source = row.mount_source.as_deref().filter(|_| row.fs_type == "btrfs");
-    match source.and_then(|source| Path::new(source).metadata().ok()).map(|found| found.rdev()) {
-        None | Some(0) => row.majmin.clone(),
+    match btrfs_device(row) {
         Some(number) => format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)),
+        None => row.majmin.clone(),
     }
+}
+
+/// The number of the block device that holds an open file.
+fn device_of(file: &File) -> Result<u64> {
+    let reported = file.metadata()?.dev();
+    if rustix::fs::major(reported) != 0 {
+        return Ok(reported);
+    }
+    let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID);
+    let id = status.ok().and_then(|status| i32::try_from(status.stx_mnt_id).ok());
+    let table = mount_table::of_thread().context("read the mount table")?;
+    let row = table.iter().find(|row| Some(row.mnt_id) == id);
+    Ok(row.and_then(btrfs_device).unwrap_or(reported))
+}
+
+/// A btrfs can span several devices, so its mounts and files report anonymous device numbers.
+fn btrfs_device(row: &MountInfo) -> Option<u64> {
+    let source = row.mount_source.as_deref().filter(|_| row.fs_type == "btrfs")?;
+    Some(Path::new(source).metadata().ok()?.rdev()).filter(|&number| number != 0)
 }
 
 /// The topmost mount at `directory`. Reads only the mount table, because the file system may be dead.
