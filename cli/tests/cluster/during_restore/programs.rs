@@ -2,7 +2,7 @@
 
 use std::{fs, time::Instant};
 
-use tidewater_cli::harness::{ClusterSpec, ExportSpec, binary, wait_until};
+use tidewater_cli::harness::{ClusterSpec, ExportSpec, binary, isolate_mounts, wait_until};
 use tidewater_proto::rpc::Durability;
 
 use super::{MIB, Site};
@@ -31,6 +31,7 @@ fn postgresql_starts_runs_pgbench_and_passes_amcheck() {
         return;
     }
     let Some(mut site) = site() else { return };
+    isolate_mounts(site.cluster.directory()).unwrap();
     site.cluster.create_volume("db", VOLUME_BYTES, 1, Durability::Flush).unwrap();
     let original = Postgres::new(&bin);
     let mounted = original.create(&mut site.cluster, "db");
@@ -81,7 +82,7 @@ done
 mv sums root/
 printf '#!/bin/bash\nmd5sum --quiet --check /sums && echo first >/boots && sync && echo booted\n' >root/sbin/init
 chmod +x root/sbin/init
-echo 'mkdir /root; mount -t ext4 /dev/vda /root; chroot /root /sbin/init; umount /root' >guest.sh
+echo 'mkdir -p /root; mount -t ext4 /dev/vda /root; chroot /root /sbin/init; umount /root' >guest.sh
 "#;
 
 /// QEMU loads the kernel and the initramfs itself. The root file system is on the volume.
