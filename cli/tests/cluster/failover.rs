@@ -316,6 +316,11 @@ fn the_postgresql_guide_runs() {
     let mut running = Vec::new();
     for text in SECTIONS.iter().flat_map(|title| section(title)) {
         let text = relocated(&text);
+        if text.contains(" volume resize ") {
+            // These come first, because a start after the resize would have to place hundreds of segments.
+            check_reinstallation(&shell);
+            check_maintenance(&shell, &cluster);
+        }
         if text.contains(" program install ") {
             running.extend(install_on(&shell, &cluster, "a", &text));
             // Both hosts share this machine's ports.
@@ -328,8 +333,6 @@ fn the_postgresql_guide_runs() {
             shell.run(&text);
         }
     }
-    check_reinstallation(&shell);
-    check_maintenance(&shell, &cluster);
     assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
     crate::transcript::assert_current(&SECTIONS, &shell.printed());
     let client = format!("-h 127.0.0.1 -p {redirector} -U postgres postgres");
