@@ -135,6 +135,7 @@ pub use cluster::{
     Cluster, ClusterBuilder,
     error::Error,
     handover::Handover,
+    live,
     snapshot::{SnapshotError, SnapshotUsage},
     standby::StandbyWriter,
     volume_ref::{CreateOptions, VolumeRef},

@@ -468,6 +468,7 @@ impl Open {
             process,
             master_id: self.access.master_id().to_owned(),
             ciphertext: matches!(self.access, Access::Ciphertext),
+            demands_chunks: true,
             ..rpc::AttachRequest::default()
         };
         match &self.intent {

@@ -114,6 +114,11 @@ pub enum Origin {
         /// The parent snapshot.
         snapshot: u64,
     },
+    /// They are inherited from a backup or an image, from which the job of a live restore copies them.
+    Restore {
+        /// The [`source_fingerprint`].
+        source: u64,
+    },
     /// The volume was a clone. All inherited data has been copied, so they read as zeroes.
     Flattened,
 }
@@ -121,15 +126,25 @@ pub enum Origin {
 /// The snapshot id to use in a request to `segment`: [`LIVE`] for `None`, and [`UNPLACED`] if the snapshot lacks the segment.
 pub fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
     let Some(snapshot) = snapshot else { return LIVE };
-    let (ranges, _) = snapshot.segment_ranges.as_chunks::<2>();
+    if has_segment(&snapshot.segment_ranges, segment) { snapshot.id } else { UNPLACED }
+}
+
+/// Whether `segment` lies in one of the ascending ranges, each given by its first and last index.
+pub fn has_segment(segment_ranges: &[u32], segment: u32) -> bool {
+    let (ranges, _) = segment_ranges.as_chunks::<2>();
     let at = ranges.partition_point(|[_, last]| *last < segment);
-    if ranges.get(at).is_some_and(|[first, _]| *first <= segment) { snapshot.id } else { UNPLACED }
+    ranges.get(at).is_some_and(|[first, _]| *first <= segment)
+}
+
+/// Identifies the source of a live restore where its id does not fit, as in a version table.
+pub fn source_fingerprint(id: &str) -> u64 {
+    crate::checksum::sum(id.as_bytes())
 }
 
 impl Origin {
-    /// Whether unwritten chunks are inherited.
+    /// Whether unwritten chunks are inherited. To a chunkserver, a live restore is a clone like any other.
     pub fn is_clone(self) -> bool {
-        matches!(self, Self::Clone { .. })
+        matches!(self, Self::Clone { .. } | Self::Restore { .. })
     }
 }
 
@@ -145,8 +160,9 @@ impl From<Origin> for rpc::SegmentOrigin {
         match origin {
             Origin::Empty => Self::default(),
             Origin::Clone { volume, snapshot } => {
-                Self { volume: volume.0, snapshot, flattened: false }
+                Self { volume: volume.0, snapshot, ..Self::default() }
             }
+            Origin::Restore { source } => Self { restore: Some(source), ..Self::default() },
             Origin::Flattened => Self { flattened: true, ..Self::default() },
         }
     }
@@ -156,6 +172,7 @@ impl From<rpc::SegmentOrigin> for Origin {
     fn from(origin: rpc::SegmentOrigin) -> Self {
         match origin {
             rpc::SegmentOrigin { flattened: true, .. } => Self::Flattened,
+            rpc::SegmentOrigin { restore: Some(source), .. } => Self::Restore { source },
             rpc::SegmentOrigin { snapshot: 0, .. } => Self::Empty,
             rpc::SegmentOrigin { volume, snapshot, .. } => {
                 Self::Clone { volume: VolumeId(volume), snapshot }

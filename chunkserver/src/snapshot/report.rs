@@ -18,10 +18,8 @@ const SLOW_REPEAT: Duration = Duration::from_secs(1);
 
 /// Whether the metadata cluster has something to learn from the table.
 pub(super) fn differs(table: &Table, set: &SnapshotSet) -> bool {
-    let has_other_origin = matches!(
-        (table.origin(), set.origin),
-        (Origin::Clone { .. }, Origin::Empty) | (Origin::Flattened, Origin::Clone { .. })
-    );
+    let has_other_origin = table.origin().is_clone() && set.origin == Origin::Empty
+        || table.origin() == Origin::Flattened && set.origin.is_clone();
     let has_other_snapshots = !set.deleted.is_empty() || !table.snapshots().keys().eq(&set.live);
     set.cut.is_none() && (set.is_origin_unknown || has_other_origin || has_other_snapshots)
 }

@@ -334,6 +334,7 @@ impl Table {
             Origin::Empty => (0, 0, 0),
             Origin::Clone { volume, snapshot } => (1, volume.0, snapshot),
             Origin::Flattened => (2, 0, 0),
+            Origin::Restore { source } => (3, 0, source),
         };
         out.extend(if self.block_index.blocks > 0 { MAGIC_INDEXED } else { MAGIC });
         out.put_u32_le(self.snapshots.len() as u32);
@@ -368,7 +369,12 @@ impl Table {
         let kind = header.get_u32_le();
         let volume = VolumeId(header.get_u64_le());
         let snapshot = header.get_u64_le();
-        let origins = [Origin::Empty, Origin::Clone { volume, snapshot }, Origin::Flattened];
+        let origins = [
+            Origin::Empty,
+            Origin::Clone { volume, snapshot },
+            Origin::Flattened,
+            Origin::Restore { source: snapshot },
+        ];
         let origin = *origins.get(kind as usize).filter(|_| count <= SNAPSHOTS_MAX)?;
         let (own, mut header) = header.split_at(CHUNKS / 8);
         let is_own = |chunk: &u32| own[*chunk as usize / 8] >> (chunk % 8) & 1 == 1;

@@ -239,16 +239,20 @@ impl TableStore {
         }
         self.table.set_tentative(set.cut.filter(|cut| cut.is_preparing()).map(|cut| cut.id));
         match (self.table.origin(), set.origin) {
-            (Origin::Clone { .. }, Origin::Flattened) if self.is_stored => {
+            (own, Origin::Flattened) if own.is_clone() && self.is_stored => {
                 self.table.assume_origin(Origin::Flattened);
                 self.save_header();
             }
-            (Origin::Clone { .. }, Origin::Flattened) => self.table.assume_origin(Origin::Empty),
+            (own, Origin::Flattened) if own.is_clone() => self.table.assume_origin(Origin::Empty),
             // Rebuilt metadata learns of the parent only after this segment's table was loaded.
-            (Origin::Empty, Origin::Clone { .. }) if context.stored.chunks().is_empty() => {
+            (Origin::Empty, recorded)
+                if recorded.is_clone() && context.stored.chunks().is_empty() =>
+            {
                 self.table.assume_origin(set.origin);
             }
-            (Origin::Empty, Origin::Clone { .. }) => self.table.assume_origin(Origin::Flattened),
+            (Origin::Empty, recorded) if recorded.is_clone() => {
+                self.table.assume_origin(Origin::Flattened)
+            }
             _ => {}
         }
         has_removed

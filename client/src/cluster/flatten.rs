@@ -45,6 +45,11 @@ impl Cluster {
         progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let row = self.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
+        if row.restore.is_some() {
+            return Err(conflict(format!(
+                "volume {volume:?} is in a live restore, which only its own job can finish; see `tidewater job list`"
+            )));
+        }
         if row.parent.is_empty() {
             return Err(conflict(format!("volume {volume:?} is not a clone")));
         }

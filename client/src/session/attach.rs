@@ -29,6 +29,7 @@ use super::{
     environment::{ATTACH, Control, Environment},
     heartbeat::Heartbeat,
     lock::{Lock, detach},
+    missing::Missing,
     ownership::{Exit, Release},
     roster::Registered,
     router::Router,
@@ -96,6 +97,8 @@ pub(super) struct Attached {
     pub(super) snapshot: Option<rpc::Snapshot>,
     /// The snapshot from which a clone inherits.
     pub(super) parent: Option<rpc::Snapshot>,
+    /// Set if the volume was in a live restore.
+    pub(super) missing: Option<Missing>,
     pub(super) is_expiring: bool,
     pub(super) durability: Durability,
     pub(super) sizes: Arc<[u64]>,
@@ -240,6 +243,7 @@ impl<D: Dial> Session<D> {
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
             snapshot: reply.snapshot,
             parent: reply.parent,
+            missing: record.restore.clone().map(Missing::new),
             is_expiring: options.expiring,
             durability: record.durability().into(),
             sizes: record.sizes.into(),
@@ -267,10 +271,14 @@ impl<D: Dial> Session<D> {
 
     /// Returns the device properties with the latest known volume size.
     pub(super) fn info(&self) -> DeviceInfo {
-        let Attached { read_only, snapshot, parent, .. } = &self.attached;
+        let Attached { read_only, snapshot, parent, missing, .. } = &self.attached;
         let live = || self.router.map.size_bytes.load(Ordering::Relaxed);
         let size_bytes = snapshot.as_ref().map_or_else(live, |snapshot| snapshot.size_bytes);
-        DeviceInfo { size_bytes, read_only: *read_only, fast_zero: parent.is_none() }
+        DeviceInfo {
+            size_bytes,
+            read_only: *read_only,
+            fast_zero: parent.is_none() && missing.is_none(),
+        }
     }
 
     /// Whether the metadata cluster confirms that the volume is no longer a clone.

@@ -1,4 +1,5 @@
-//! What a session reads beyond its volume's live segments: an attached snapshot, or the parent of a clone.
+//! What a session reads beyond its volume's live segments: an attached snapshot, or the parent of a clone. A volume in a
+//! live restore is a clone whose parent only the restore's job can read.
 
 use std::{
     cell::{Cell, RefCell},
@@ -29,6 +30,7 @@ use super::{
     attach::Session,
     dial::Dial,
     inherited_cache::InheritedCache,
+    missing::Missing,
     ownership::Exit,
     router::{PartDone, Router},
 };
@@ -178,9 +180,29 @@ impl<D: Dial> Layer<D> {
         }
     }
 
+    fn missing(&self) -> Option<&Missing> {
+        self.session.attached.missing.as_ref()
+    }
+
+    /// Whether a live restore may have yet to copy data into `segment`.
+    fn lacks_data(&self, segment: u32) -> bool {
+        self.missing().is_some_and(|missing| missing.affects(segment))
+    }
+
+    /// Whether a live restore seems not to have placed `segment` yet. Asking the leader would take a lease on the
+    /// segment's absence, for which the job would then have to wait.
+    fn awaits_placement(&self, segment: u32) -> bool {
+        self.lacks_data(segment) && self.router().map.route(segment).is_none()
+    }
+
+    /// Whether a primary may answer that blocks are inherited.
+    pub(super) fn inherits(&self) -> bool {
+        self.parent.is_some() || self.missing().is_some()
+    }
+
     /// Whether the session reads a snapshot or a clone.
     pub(super) fn is_layered(&self) -> bool {
-        self.parent.is_some() || self.snapshot().is_some()
+        self.inherits() || self.snapshot().is_some()
     }
 
     /// Ends the session and those of its ancestors.
@@ -328,7 +350,12 @@ impl<D: Dial> Layer<D> {
         len.min(size.saturating_sub(offset))
     }
 
+    /// Returns `None` if the volume has been flattened, or if a live restore must first copy the range.
     async fn read_parent(&self, offset: u64, len: u64) -> Result<Option<Bytes>, BlockError> {
+        if let Some(missing) = self.missing() {
+            let is_empty = !missing.has_data(self.part_at(offset, len).segment);
+            return Ok(is_empty.then(|| BytesMut::zeroed(len as usize).freeze()));
+        }
         let within = self.inherited_len(offset, len);
         if within == 0 {
             return Ok(self.parent.is_some().then(|| BytesMut::zeroed(len as usize).freeze()));
@@ -343,13 +370,17 @@ impl<D: Dial> Layer<D> {
         Ok(Some(padded.freeze()))
     }
 
-    /// Pauses before a retry, when the primary has yet to learn of a flatten and still refers to the parent. Fails after
-    /// the I/O timeout.
-    async fn await_flatten(&self, part: Part, since: Instant) -> Result<(), BlockError> {
+    /// Waits before a retry, when the primary refers to a parent that this session cannot read: either a live restore
+    /// must copy the chunk, or the primary has yet to learn of a flatten. Fails after the I/O timeout.
+    async fn await_inherited(&self, part: Part, since: Instant) -> Result<(), BlockError> {
+        let offset = self.offset_of(part);
+        let refused = |kind| BlockError::refused(kind, offset, part.extent.len());
         if since.elapsed() >= self.router().io_timeout {
-            let offset = self.offset_of(part);
-            let len = part.extent.len();
-            return Err(BlockError::refused(Kind::TimedOut, offset, len));
+            return Err(refused(Kind::TimedOut));
+        }
+        if let Some(missing) = self.missing().filter(|missing| missing.affects(part.segment)) {
+            let demand = missing.demand(&self.session.lock, offset / CHUNK_BYTES);
+            return Box::pin(demand).await.map_err(refused);
         }
         sleep(FLATTEN_PAUSE).await;
         Ok(())
@@ -365,9 +396,12 @@ impl<D: Dial> Layer<D> {
         {
             return Ok(data);
         }
+        if self.awaits_placement(segment) {
+            self.await_inherited(part, since).await?;
+        }
         loop {
             // A flatten that ends after the request may have placed the segment.
-            let had_parent = self.needed_parent().is_some();
+            let had_parent = self.needed_parent().is_some() || self.lacks_data(segment);
             let mut from_parent = pin!(maybe_done(self.read_parent(offset, extent.len())));
             let is_expected = self.expects_inherited(part);
             if is_expected {
@@ -413,8 +447,8 @@ impl<D: Dial> Layer<D> {
                     return Ok(merged.freeze());
                 }
                 // The flatten may have placed the segment since, so ask again.
-                None if is_absent => {}
-                None => self.await_flatten(part, since).await?,
+                None if is_absent && !self.lacks_data(segment) => {}
+                None => self.await_inherited(part, since).await?,
             }
         }
     }
@@ -427,7 +461,7 @@ impl<D: Dial> Layer<D> {
         part: Part,
         ask: Ask<Payload>,
     ) -> impl Future<Output = Result<PartDone, BlockError>> {
-        if self.parent.is_some() {
+        if self.inherits() {
             return futures::future::Either::Left(Box::pin(self.change_clone(part, ask)));
         }
         futures::future::Either::Right(self.router().run_part(part.segment, Some(part.extent), ask))
@@ -444,7 +478,7 @@ impl<D: Dial> Layer<D> {
                 done => return Ok(done),
             };
             if !has_parent {
-                self.await_flatten(part, since).await?;
+                self.await_inherited(part, since).await?;
             }
         }
     }
@@ -485,8 +519,7 @@ impl<D: Dial> Layer<D> {
         let offset = self.offset_of(part) / CHUNK_BYTES * CHUNK_BYTES;
         let inherited = self.parent_extents(self.part_at(offset, CHUNK_BYTES)).await?;
         if inherited.is_some_and(|runs| !has_data(&runs)) {
-            let sent =
-                self.send_copy(offset, BytesMut::zeroed(SECTOR_BYTES as usize).freeze()).await;
+            let sent = self.fill_chunk(offset / CHUNK_BYTES, None).await;
             if !is_unsupported(&sent) {
                 return sent.map(|()| true);
             }
@@ -512,6 +545,16 @@ impl<D: Dial> Layer<D> {
         self.send_copy(offset, data).await.map(|()| true)
     }
 
+    /// Gives the inherited blocks of a chunk their contents. `None` stands for a hole.
+    pub(crate) async fn fill_chunk(
+        &self,
+        chunk: u64,
+        data: Option<Bytes>,
+    ) -> Result<(), BlockError> {
+        let hole = || BytesMut::zeroed(SECTOR_BYTES as usize).freeze();
+        self.send_copy(chunk * CHUNK_BYTES, data.unwrap_or_else(hole)).await
+    }
+
     async fn send_copy(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
         let part = self.part_at(offset, data.len() as u64);
         let ask = Ask::CopyUp { extent: part.extent, data: Payload::new(part.extent, data) };
@@ -524,11 +567,19 @@ impl<D: Dial> Layer<D> {
 
     /// Copies up every chunk of one segment that inherits data.
     pub(crate) async fn copy_up_segment(&self, segment: u32) -> Result<(), BlockError> {
-        let Some(part) = self.whole_segment(segment) else { return Ok(()) };
-        let chunks = marked_blocks(self.offset_of(part), &self.inherited_extents(part).await?);
+        let chunks = self.inherited_chunks(segment).await?;
         let copy = |chunk: u64| self.copy_up(chunk * CHUNK_BYTES, CHUNK_BYTES);
         let copies = stream::iter(chunks.into_keys()).map(copy);
         copies.buffer_unordered(COPIES_MAX).try_for_each(|_| async { Ok(()) }).await
+    }
+
+    /// The chunks of one segment that may inherit data.
+    pub(crate) async fn inherited_chunks(
+        &self,
+        segment: u32,
+    ) -> Result<BTreeMap<u64, BlockSet>, BlockError> {
+        let Some(part) = self.whole_segment(segment) else { return Ok(BTreeMap::new()) };
+        Ok(marked_blocks(self.offset_of(part), &self.inherited_extents(part).await?))
     }
 
     fn whole_segment(&self, segment: u32) -> Option<Part> {
@@ -539,6 +590,16 @@ impl<D: Dial> Layer<D> {
 
     /// The parent's extents, which end with the parent. Returns `None` if there is no parent.
     async fn parent_extents(&self, part: Part) -> Result<Option<Vec<Run>>, BlockError> {
+        if let Some(missing) = self.missing() {
+            // A segment that stays unplaced would otherwise count as data for the rest of the session.
+            if self.awaits_placement(part.segment) {
+                Box::pin(missing.check_finished(&self.session.lock)).await;
+            }
+            // Only the job knows the source's holes, so all missing data counts as data.
+            let data = missing.has_data(part.segment);
+            let is_known = !data || missing.affects(part.segment);
+            return Ok(is_known.then(|| vec![Run { len: part.extent.len(), data }]));
+        }
         let offset = self.offset_of(part);
         let len = self.inherited_len(offset, part.extent.len());
         if len == 0 {
@@ -554,7 +615,7 @@ impl<D: Dial> Layer<D> {
     async fn inherited_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
         let parent = self.parent_extents(part).await?.unwrap_or_default();
         let snapshot = id_at(self.snapshot(), part.segment);
-        if snapshot == UNPLACED || !has_data(&parent) {
+        if snapshot == UNPLACED || !has_data(&parent) || self.awaits_placement(part.segment) {
             return Ok(parent);
         }
         let ask = Ask::MapSnapshot { snapshot, since: Some(PARENT), extent: part.extent };

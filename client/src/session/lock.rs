@@ -276,7 +276,7 @@ impl Lock {
         }
     }
 
-    fn meta(&self) -> Result<Rc<SharedMeta>, MetaError> {
+    pub(super) fn meta(&self) -> Result<Rc<SharedMeta>, MetaError> {
         shared_meta::client(self.target.as_ref().map_or(&[], |(_, endpoints)| endpoints))
     }
 }

@@ -401,7 +401,7 @@ impl<D: Dial> LocalVolume<D> {
         fua: bool,
     ) -> Result<IoDone, BlockError> {
         let parts = self.parts(offset, len, Cut::Segments);
-        if self.parent.is_some() {
+        if self.inherits() {
             let parts = parts.flat_map(|part| self.split_at_whole_chunks(part));
             return self.all(parts.map(|part| self.zero_clone(part, discard, fua))).await;
         }

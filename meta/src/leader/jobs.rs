@@ -8,7 +8,7 @@ use std::{
 
 use tidewater_proto::ids::{ServerId, VolumeId};
 
-use super::erasure::Usages;
+use super::{demands::Demands, erasure::Usages};
 use crate::{
     consensus::{Consensus, Reply},
     diagnosis::{Finding, Warnings, checks},
@@ -31,6 +31,7 @@ const CLAIM_TIMEOUT: Millis = 30_000;
 /// The progress and admission of jobs, with the sources from which the jobs are derived.
 pub(crate) struct Jobs {
     tracker: Mutex<Tracker>,
+    pub(crate) demands: Demands,
     /// Held from a job's space check until its command is applied, so that two jobs never count the same space.
     admission: tokio::sync::Mutex<()>,
     consensus: Arc<Consensus>,
@@ -46,8 +47,8 @@ impl Jobs {
         telemetry: Arc<Telemetry>,
         coding: Arc<Usages>,
     ) -> Self {
-        let (tracker, admission) = Default::default();
-        Self { tracker, admission, consensus, fleet, telemetry, coding }
+        let (tracker, demands, admission) = Default::default();
+        Self { tracker, demands, admission, consensus, fleet, telemetry, coding }
     }
 
     /// Waits for the right to start a job.
@@ -127,12 +128,15 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, jobs: &Jobs)
         if std::mem::replace(&mut term, leads) != leads {
             *lock(&jobs.tracker) = Tracker::default();
             unclaimed.clear();
+            jobs.demands.retain(|_| false);
         }
         if leads.is_none() {
             report(consensus, warnings, &[]);
+            warnings.set(Finding::RestoreStalled, Vec::new());
             continue;
         }
         report(consensus, warnings, &jobs.list());
+        report_restores(consensus, warnings, &jobs.demands);
         let ops = abandoned(&consensus.view().state, &mut unclaimed, consensus.now());
         for op in ops {
             consensus.attempt(Command::Job(op), "cannot clean up an abandoned job").await;
@@ -159,6 +163,14 @@ fn report(consensus: &Consensus, warnings: &Warnings, jobs: &[Job]) {
     warnings.set(Finding::JobStuck, checks::jobs::stuck(jobs));
     let unfinished = checks::jobs::unfinished_rollbacks(&consensus.view().state, jobs);
     warnings.set(Finding::RollbackUnfinished, unfinished);
+}
+
+fn report_restores(consensus: &Consensus, warnings: &Warnings, demands: &Demands) {
+    let now = consensus.now();
+    let state = &consensus.view().state;
+    demands.retain(|volume| state.jobs.live.contains(&volume));
+    let stalled = checks::jobs::stalled_restores(state, |volume| demands.stall(volume, now));
+    warnings.set(Finding::RestoreStalled, stalled);
 }
 
 /// Waits until every chunkserver has either reported to this leader or been declared dead.

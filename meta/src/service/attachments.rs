@@ -5,13 +5,16 @@ mod request;
 
 use std::time::Duration;
 
-use tidewater_proto::{ids::SessionId, rpc};
+use tidewater_proto::{
+    ids::{SessionId, VolumeId},
+    rpc,
+};
 
 use self::{
     decision::{Decision, Facts, decide},
     request::{Access, Request},
 };
-use super::{access, holders, snapshot::describe_contents, wire};
+use super::{access, holders, live, snapshot::describe_contents, wire};
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Failure, Reply},
@@ -48,6 +51,13 @@ pub(super) async fn attach(
     let mut term = consensus.linearized().await?;
     access::name_reader(&consensus.view().state, &mut request);
     let preconditions = preconditions(&request);
+    let demands_chunks = request.demands_chunks;
+    {
+        let state = &consensus.view().state;
+        if let Some(volume) = state.volume_named(&request.volume) {
+            check_client(state, volume.id, demands_chunks)?;
+        }
+    }
     let request = Request::parse(request)?;
     let waiting_since = consensus.now().saturating_sub(request.waited.unwrap_or(0));
     let (command, liveness) = loop {
@@ -80,7 +90,7 @@ pub(super) async fn attach(
     };
     let applied = consensus.propose(consensus.guard(preconditions, *command).await?).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
-    confirm_access(consensus, &request.access, session).await?;
+    confirm_access(consensus, &request.access, demands_chunks, session).await?;
     let keep_alive = holders::keep_alive(consensus, clients, session);
     tokio::select! {
         fenced = await_fencing(consensus, config, request.needed_segments, session) => fenced?,
@@ -99,12 +109,32 @@ fn preconditions(request: &rpc::AttachRequest) -> [Option<Precondition>; 2] {
     ]
 }
 
-/// Detaches the new session if the client's key does not match its volume. The check before the proposal is not
+/// Refuses a client that would read zeroes in place of the data that a live restore has yet to copy.
+fn check_client(
+    state: &ClusterState,
+    volume: VolumeId,
+    demands_chunks: bool,
+) -> Result<(), Rejected> {
+    if demands_chunks {
+        return Ok(());
+    }
+    state.check_restored(volume, "attached by a client older than release 0.5.0")
+}
+
+/// Detaches the new session if the client or its key does not suit its volume. The check before the proposal is not
 /// enough: a resumption names no volume, and a name may have passed to another volume meanwhile.
-async fn confirm_access(consensus: &Consensus, access: &Access, session: SessionId) -> Reply<()> {
+async fn confirm_access(
+    consensus: &Consensus,
+    access: &Access,
+    demands_chunks: bool,
+    session: SessionId,
+) -> Reply<()> {
     let checked = {
         let state = &consensus.view().state;
-        state.attachments.get(&session).map_or(Ok(()), |row| access.check(state, row.volume))
+        state.attachments.get(&session).map_or(Ok(()), |row| {
+            check_client(state, row.volume, demands_chunks)?;
+            access.check(state, row.volume)
+        })
     };
     if checked.is_err() {
         drop(consensus.propose(Command::Detach { session, force: false }).await);
@@ -165,9 +195,14 @@ pub(super) fn reply(state: &ClusterState, row: &AttachmentRow) -> Reply<rpc::Att
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.
     let records = state.segments_of(id, 0).map(|record| rpc::Segment::from(record.as_ref()));
+    let restore = state.jobs.live.get(&id).map(live::describe_with_segments);
     Ok(rpc::AttachReply {
         attachment: Some(wire::attachment(state, row)),
-        volume: Some(rpc::Volume { tenure: volume.tenure_of(row), ..wire::volume(state, volume) }),
+        volume: Some(rpc::Volume {
+            tenure: volume.tenure_of(row),
+            restore,
+            ..wire::volume(state, volume)
+        }),
         segments: records.map(|record| rpc::Segment { coding: None, ..record }).collect(),
         servers: wire::addresses(state),
         snapshot: describe_contents(state, SnapshotKey { volume: id, id: row.snapshot }),
@@ -221,7 +256,8 @@ pub(super) async fn get_attachment(
     let session = SessionId(request.session);
     let view = consensus.view();
     let row = view.state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
-    let standalone = !view.state.snapshots.clones.contains(&row.volume);
+    let standalone = !view.state.snapshots.clones.contains(&row.volume)
+        && !view.state.jobs.live.contains(&row.volume);
     let mut attachment = rpc::Attachment { standalone, ..wire::attachment(&view.state, row) };
     holders::add_ages(consensus, clients, &view.state, [&mut attachment]);
     Ok(attachment)

@@ -127,6 +127,7 @@ pub(super) fn volume(state: &ClusterState, v: &VolumeRow) -> rpc::Volume {
         limits: state.settings_of(v.id),
         throttling: None,
         master_id: state.master_id(v.id).to_owned(),
+        restore: state.jobs.live.get(&v.id).map(super::live::describe),
     }
 }
 

@@ -6,13 +6,15 @@
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::{ServerId, SessionId, VolumeId};
 
-use super::{ClusterState, command::CreateVolume, table::tables};
+use super::{ClusterState, command::CreateVolume, live, table::tables};
 
 tables! {
     /// At most one client job runs per volume.
     rows: VolumeId => JobRow = 100,
     /// The revision at which an order to encode or to thaw each volume was last cancelled.
     cancelled: VolumeId => u64 = 101,
+    /// The volumes whose live restore is unfinished. They have no row in `rows`.
+    live: VolumeId => live::LiveRow = 102,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,7 +93,7 @@ pub(crate) enum Op {
         volume: VolumeId,
         session: Option<SessionId>,
     },
-    /// Ends a client job and its attachment. A locked volume is unlocked only with `force`.
+    /// Ends a client job and its attachment. A locked volume is unlocked only with `force`. A live restore is paused.
     Cancel {
         volume: VolumeId,
         force: bool,
@@ -102,6 +104,7 @@ pub(crate) enum Op {
     CancelThaw {
         volume: VolumeId,
     },
+    Live(Box<live::Op>),
 }
 
 impl Tables {

@@ -30,6 +30,8 @@ tables! {
     schedules: VolumeId => Schedule = 63,
     /// Snapshots being created, by id. A volume takes part in one cut at a time.
     cuts: u64 => CutRow = 64,
+    /// The locked volumes that must be unlocked together have the same number here.
+    rollback_groups: VolumeId => u64 = 69,
 }
 
 /// A snapshot of one volume. The id is the log index at which its cut began, so it rises even across a restore.
@@ -72,6 +74,9 @@ pub(crate) struct SnapshotRow {
     /// Only this policy expires the snapshot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) policy: Option<Box<Mark>>,
+    /// The number of volumes in the cut. 0 for a single volume, and for a cut below feature level 6.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) cut_volumes: u32,
 }
 
 impl SnapshotRow {
@@ -193,6 +198,8 @@ pub(crate) enum Op {
         name: String,
         size_bytes: u64,
     },
+    /// Creates a clone of each snapshot under the given name, or none.
+    CloneGroup(Vec<(SnapshotKey, String)>),
     /// An attach by a client that can read snapshots and clones.
     Attach {
         attach: Box<Attach>,
@@ -202,6 +209,8 @@ pub(crate) enum Op {
     FinishRollback {
         session: SessionId,
     },
+    LockGroupRollback(Vec<SessionId>),
+    FinishGroupRollback(Vec<SessionId>),
     FinishFlatten {
         session: SessionId,
     },
@@ -286,35 +295,55 @@ impl Tables {
         // A clone is newer than its parent, so the chain has no cycle.
         std::iter::successors(parent(volume), move |key| parent(key.volume))
     }
+}
 
+impl ClusterState {
     fn origin(&self, volume: VolumeId) -> Origin {
-        let parent = self.clones.get(&volume).map(|row| row.parent);
+        if let Some(restore) = self.jobs.live.get(&volume) {
+            return restore.origin();
+        }
+        let parent = self.snapshots.clones.get(&volume).map(|row| row.parent);
         parent.map_or(Origin::Empty, |key| Origin::Clone { volume: key.volume, snapshot: key.id })
     }
 
     /// The snapshot set of a newly placed segment. During a cut, the new segment must hold writes like the others.
     /// Otherwise the snapshot could contain a write that depends on a write to this segment, which the snapshot lacks
     /// (INV-SNAP).
-    pub(crate) fn for_new_segment(&self, volume: VolumeId) -> SnapshotSet {
-        let cut =
-            self.cut_of(volume).map(|(id, cut)| Cut { id, segments: 0, hold_ms: cut.hold_ms });
+    pub(crate) fn snapshots_for_new_segment(&self, volume: VolumeId) -> SnapshotSet {
+        let cut = self.snapshots.cut_of(volume).map(|(id, cut)| Cut {
+            id,
+            segments: 0,
+            hold_ms: cut.hold_ms,
+        });
         SnapshotSet { cut, origin: self.origin(volume), ..SnapshotSet::default() }
     }
 
     /// The snapshot set of a segment after a metadata restore. The primary later reports any difference from its version table.
-    pub(crate) fn for_restored_segment(&self, segment: SegmentId, deleted: &[u64]) -> SnapshotSet {
-        let included =
-            self.of(segment.volume).filter(|(_, row)| row.segments.contains(segment.index));
+    pub(crate) fn snapshots_for_restored_segment(
+        &self,
+        segment: SegmentId,
+        deleted: &[u64],
+    ) -> SnapshotSet {
+        let included = self
+            .snapshots
+            .of(segment.volume)
+            .filter(|(_, row)| row.segments.contains(segment.index));
         let live: Vec<u64> = included.map(|(key, _)| key.id).collect();
         let deleted = deleted.iter().copied().filter(|id| !live.contains(id)).collect();
         SnapshotSet { live, deleted, origin: self.origin(segment.volume), ..SnapshotSet::default() }
     }
-}
 
-impl ClusterState {
     /// Whether rebuilt metadata still waits for a primary to report if `volume` is a clone.
     pub(crate) fn is_origin_unknown(&self, volume: VolumeId) -> bool {
         self.segments_of(volume, 0).any(|record| record.snapshots.is_origin_unknown)
+    }
+
+    /// The volumes outside the trash that are rolled back together with `volume`. Empty if it is rolled back alone.
+    pub(crate) fn rollback_group(&self, volume: VolumeId) -> Vec<VolumeId> {
+        let groups = &self.snapshots.rollback_groups;
+        let own = groups.get(&volume);
+        let members = groups.iter().filter(|&(_, group)| Some(group) == own).map(|(&id, _)| id);
+        members.filter(|id| !self.index.trashed.contains(id)).collect()
     }
 
     /// Looks up a snapshot in any state.

@@ -1,6 +1,9 @@
-//! `backup restore`. Volumes get their names only once all of them are complete.
+//! `backup restore`. Without `--live`, volumes get their names only once all of them are complete.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+};
 
 use futures::future::join_all;
 use tidewater_backup::{self as backup, Backup, Manifest, Repository};
@@ -8,7 +11,13 @@ use tidewater_client::{Cluster, Volume, keys::Encryption, rpc};
 use tokio::sync::Barrier;
 use tokio_util::sync::CancellationToken;
 
-use super::{Location, slots, view::RestoreView, watcher};
+use super::{
+    Location,
+    live::{self, Unfinished},
+    restore_all, slots,
+    view::RestoreView,
+    watcher,
+};
 use crate::{
     commands::{Context, new_volume},
     failure::{Code, Failure},
@@ -19,9 +28,17 @@ const PLACEHOLDER: &str = "{}";
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Backup id, or a volume name for its latest backup
-    backup: String,
+    #[arg(required_unless_present_any = ["resume", "all"])]
+    backup: Option<String>,
     /// Name of the new volume; with --group, a pattern in which {} stands for each original name
-    volume: String,
+    #[arg(required_unless_present_any = ["resume", "all"])]
+    volume: Option<String>,
+    /// Make the volume usable at once, and fetch missing data on demand. The command must run until all data is copied
+    #[arg(long)]
+    live: bool,
+    /// Continue the live restore of this volume, in place of any running job; may be repeated
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["volume", "group", "replicas", "original_keys"])]
+    resume: Vec<String>,
     /// Restore all the volumes that were backed up together with this one
     #[arg(long)]
     group: bool,
@@ -32,29 +49,48 @@ pub(crate) struct Args {
     #[arg(long)]
     original_keys: bool,
     #[command(flatten)]
+    whole: restore_all::Args,
+    #[command(flatten)]
     location: Location,
 }
 
-impl Args {
-    fn request(&self, Manifest { source, size_bytes, .. }: &Manifest) -> rpc::CreateVolumeRequest {
-        let name = &self.volume;
+/// A backup, and the volume to restore it as.
+pub(super) struct Target {
+    pub(super) backup: Backup,
+    pub(super) request: rpc::CreateVolumeRequest,
+}
+
+impl Target {
+    pub(super) fn new(backup: Backup, name: String, replicas: Option<u32>) -> Self {
+        let Manifest { source, size_bytes, .. } = &backup.manifest;
         let flushes = source.flush_durability;
-        rpc::CreateVolumeRequest {
-            name: if self.group { name.replace(PLACEHOLDER, &source.volume) } else { name.clone() },
+        let request = rpc::CreateVolumeRequest {
+            name,
             size_bytes: *size_bytes,
-            replicas: self.replicas.unwrap_or(source.replicas),
+            replicas: replicas.unwrap_or(source.replicas),
             durability: if flushes { rpc::Durability::Flush } else { rpc::Durability::Sync }.into(),
-        }
+        };
+        Self { backup, request }
     }
 }
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
-    if args.group && !args.volume.contains(PLACEHOLDER) {
+    if args.whole.all {
+        let method = restore_all::Method { is_live: args.live, replicas: args.replicas };
+        return Box::pin(restore_all::run(context, &args.whole, &args.location, method)).await;
+    }
+    let (Some(wanted), Some(name)) = (&args.backup, &args.volume) else {
+        return Box::pin(resume(context, &args)).await;
+    };
+    if args.group && !name.contains(PLACEHOLDER) {
         return Err(Failure::new(Code::Usage, "with --group, the new name must contain {}")
             .hint("'{}' keeps the original names, and '{}-restored' adds a suffix"));
     }
     let repository = args.location.open(false).await?;
-    let backup::Found { backup, others, .. } = repository.find(&args.backup).await?;
+    let cluster = &context.cluster;
+    let cluster_id = backup::records::cluster_id(cluster).await?;
+    let backup::Found { backup, others, .. } =
+        repository.find_for(wanted, Some(&cluster_id)).await?;
     for other in others {
         eprintln!("note: restoring {backup}, not {other}, which has had the same name");
     }
@@ -66,34 +102,77 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         }
         vec![backup]
     };
-    for backup in &backups {
-        new_volume::check_free(&context.cluster, &args.request(&backup.manifest).name).await?;
-    }
     if !args.original_keys {
         slots::use_newest(&repository, &mut backups).await?;
     }
+    let mut targets = Vec::new();
+    for backup in backups {
+        let original = &backup.manifest.source.volume;
+        let name = if args.group { name.replace(PLACEHOLDER, original) } else { name.clone() };
+        new_volume::check_free(cluster, &name).await?;
+        targets.push(Target::new(backup, name, args.replicas));
+    }
+    let print = |views: Vec<RestoreView>| print(context, &views, args.group);
+    if !args.live {
+        return print(plain(cluster, &repository, &targets).await?);
+    }
+    let address = args.location.address()?;
+    Box::pin(live::begin(cluster, &repository, &address, &targets)).await?;
+    let volumes: Vec<_> = targets.into_iter().map(|target| target.request.name).collect();
+    Box::pin(live::resume(cluster, &repository, &address, &volumes, print)).await
+}
+
+fn print(context: &Context, views: &[RestoreView], is_list: bool) -> Result<(), Failure> {
+    match views {
+        [view] if !is_list => context.output.one(view),
+        [] => Ok(()),
+        _ => context.output.list(views),
+    }
+}
+
+async fn resume(context: &Context, args: &Args) -> Result<(), Failure> {
+    let cluster = &context.cluster;
+    let repository = args.location.open(false).await?;
+    let address = args.location.address()?;
+    let mut unfinished = Vec::new();
+    for volume in args.resume.iter().collect::<BTreeSet<_>>() {
+        match Unfinished::find(cluster, &repository, &address, volume, args.backup.as_deref())
+            .await?
+        {
+            Some(found) => unfinished.push(found),
+            None => eprintln!("note: volume {volume:?} has no unfinished live restore"),
+        }
+    }
+    live::run(cluster, unfinished, |views| print(context, &views, args.resume.len() > 1)).await
+}
+
+/// Restores one volume or group completely, while prunes spare its backups.
+pub(super) async fn plain(
+    cluster: &Cluster,
+    repository: &Repository,
+    targets: &[Target],
+) -> Result<Vec<RestoreView>, Failure> {
+    let backups: Vec<_> = targets.iter().map(|target| target.backup.clone()).collect();
     let warn =
         |error| eprintln!("warning: a prune could remove the backup during this restore: {error}");
-    let restore = Box::pin(restore_all(&context.cluster, &repository, &backups, &args));
-    let views = backup::protect(&repository, &backups, warn, restore).await?;
-    if args.group { context.output.list(&views) } else { context.output.one(&views[0]) }
+    let restore = Box::pin(restore_together(cluster, repository, targets));
+    backup::protect(repository, &backups, warn, restore).await
 }
 
 /// Runs one job per backup. The first failure stops the others, which then purge their volumes.
-async fn restore_all(
+async fn restore_together(
     cluster: &Cluster,
     repository: &Repository,
-    backups: &[Backup],
-    args: &Args,
+    targets: &[Target],
 ) -> Result<Vec<RestoreView>, Failure> {
     let watch = watcher("restoring");
-    let total_bytes: u64 = backups.iter().map(|backup| backup.manifest.data_bytes()).sum();
-    let all_written = Barrier::new(backups.len());
+    let total_bytes: u64 = targets.iter().map(|target| target.backup.manifest.data_bytes()).sum();
+    let all_written = Barrier::new(targets.len());
     let failed = CancellationToken::new();
     let done_bytes = Cell::new(0_u64);
     let first_failure = RefCell::new(None);
-    let restore = async |backup: &Backup| {
-        let request = args.request(&backup.manifest);
+    let restore = async |Target { backup, request }: &Target| {
+        let request = request.clone();
         let data_bytes = backup.manifest.data_bytes();
         let name = request.name.clone();
         let own_bytes = Cell::new(0);
@@ -124,10 +203,10 @@ async fn restore_all(
         let size_bytes = backup.manifest.size_bytes;
         Some(RestoreView { backup: backup.id.clone(), volume: kept?, size_bytes, data_bytes })
     };
-    let views = join_all(backups.iter().map(|backup| Box::pin(restore(backup)))).await;
+    let views = join_all(targets.iter().map(|target| Box::pin(restore(target)))).await;
     let views: Vec<_> = views.into_iter().flatten().collect();
     let Some(failure) = first_failure.take() else { return Ok(views) };
-    for RestoreView { volume, .. } in views.into_iter().filter(|_| args.group) {
+    for RestoreView { volume, .. } in views.into_iter().filter(|_| targets.len() > 1) {
         eprintln!("warning: volume {volume} is restored, but not all of its group got their names");
     }
     Err(failure)

@@ -6,6 +6,7 @@
 
 mod files;
 pub(crate) mod owner;
+mod pins;
 mod restores;
 mod takeover;
 
@@ -18,11 +19,14 @@ use std::{
 };
 
 pub use self::restores::protect;
-pub(crate) use self::restores::{being_restored, protect_mount};
 use self::{
     files::{GUARD, LOCKS, LockFiles, heartbeat_path, intent_path},
     owner::Owner,
     takeover::Contender,
+};
+pub(crate) use self::{
+    pins::Pin,
+    restores::{being_restored, protect_mount},
 };
 use crate::{
     Error, ErrorKind, Repository, format,

@@ -8,6 +8,7 @@ use super::{
     Lock,
     files::{LockFiles, RESTORE, heartbeat_path},
     owner::{Liveness, Owner},
+    pins::pinned,
     takeover::{LOCK_BYTES_MAX, STALE},
 };
 use crate::{Backup, Error, Repository, format, repository::damaged};
@@ -82,7 +83,7 @@ pub(crate) async fn being_restored(
     };
     let now_ms = lock.and_then(|lock| latest_ms(&lock.path));
     let now_ms = now_ms.unwrap_or_else(|| crate::now_ms().cast_signed());
-    let mut ids = BTreeSet::new();
+    let mut ids = pinned(repository).await?;
     for path in files.restores() {
         let age = Duration::from_millis(now_ms.abs_diff(latest_ms(path).unwrap_or(now_ms)));
         if age <= STALE {

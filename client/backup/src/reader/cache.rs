@@ -7,18 +7,21 @@ use std::{
 
 use tokio::sync::OnceCell;
 
-/// A chunk takes 1 MiB, and an index less than 100 KiB.
-const ENTRIES_MAX: usize = 64;
-
 type Entries<T> = VecDeque<(u64, Arc<OnceCell<T>>)>;
 
 /// An LRU cache of repository objects. The least recently used entry is at the front.
-#[derive(Default)]
-pub(super) struct Cache<T>(Mutex<Entries<T>>);
+pub(super) struct Cache<T> {
+    entries: Mutex<Entries<T>>,
+    capacity: usize,
+}
 
 impl<T> Cache<T> {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { entries: Mutex::default(), capacity }
+    }
+
     fn entries(&self) -> MutexGuard<'_, Entries<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the object has been requested recently. Its fetch may be unfinished, or have failed.
@@ -31,7 +34,7 @@ impl<T> Cache<T> {
         let mut entries = self.entries();
         let position = entries.iter().position(|(known, _)| *known == number);
         let (_, cell) = position.and_then(|position| entries.remove(position)).unwrap_or_default();
-        if entries.len() == ENTRIES_MAX {
+        if entries.len() == self.capacity {
             entries.pop_front();
         }
         entries.push_back((number, Arc::clone(&cell)));
@@ -45,8 +48,8 @@ mod tests {
 
     #[test]
     fn a_full_cache_evicts_the_least_recently_used_object() {
-        let cache = Cache::default();
-        for number in 0..ENTRIES_MAX as u64 {
+        let cache = Cache::new(64);
+        for number in 0..64_u64 {
             cache.cell(number).set(number).unwrap();
         }
         assert_eq!(cache.cell(0).get(), Some(&0));

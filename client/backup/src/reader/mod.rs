@@ -1,6 +1,7 @@
 //! Reads any range of a backup without restoring it. Each chunk is fetched on demand, and checked against its hash.
 
 mod cache;
+pub(crate) mod stored;
 mod ticket;
 
 use std::{fmt, sync::Arc};
@@ -9,17 +10,17 @@ use bytes::Bytes;
 use tidewater_client::keys::VolumeKey;
 use tokio::sync::Semaphore;
 
-use self::cache::Cache;
 pub use self::ticket::Ticket;
+use self::{cache::Cache, stored::Indexes};
 use crate::{
-    Backup, CONCURRENCY, Error, ErrorKind, Repository, blocking,
-    format::{self, CHUNK_BYTES, INDEX_SPAN, Index},
+    Backup, CONCURRENCY, Error, ErrorKind, Repository, blocking, format::CHUNK_BYTES,
     lock::protect_mount,
-    read::misfit,
 };
 
 /// Chunks that are fetched ahead of sequential reads, to hide a bucket's latency.
 const READ_AHEAD_CHUNKS: u64 = 4;
+/// The number of chunks, and of indexes, that stay in memory.
+const CACHED: usize = 64;
 
 /// An open backup.
 pub struct Reader {
@@ -27,7 +28,7 @@ pub struct Reader {
     backup: Backup,
     key: Option<VolumeKey>,
     lock: u128,
-    indexes: Cache<Index>,
+    indexes: Indexes,
     /// Plaintext, or `None` for a chunk of zeroes.
     chunks: Cache<Option<Bytes>>,
     fetches: Semaphore,
@@ -52,8 +53,8 @@ impl Reader {
             backup,
             key: ticket.volume_key.clone().and_then(VolumeKey::from_exposed),
             lock: ticket.lock,
-            indexes: Cache::default(),
-            chunks: Cache::default(),
+            indexes: Indexes::new(CACHED),
+            chunks: Cache::new(CACHED),
             fetches: Semaphore::new(CONCURRENCY),
             read_aheads: Arc::new(Semaphore::new(CONCURRENCY / 2)),
         }))
@@ -115,19 +116,10 @@ impl Reader {
     }
 
     async fn fetch(&self, number: u64) -> Result<Option<Bytes>, Error> {
-        let manifest = &self.backup.manifest;
-        let index_number = number * CHUNK_BYTES / INDEX_SPAN;
-        let position = number % (INDEX_SPAN / CHUNK_BYTES);
-        let Some(listed) = manifest.indexes.get(&index_number) else { return Ok(None) };
         let _permit = self.fetches.acquire().await;
-        let cell = self.indexes.cell(index_number);
-        let index = cell.get_or_try_init(|| self.repository.index(listed.hash)).await?;
-        let Some(&hash) = index.get(&position) else { return Ok(None) };
-        let stored = self.repository.object(hash).await?;
-        let (offset, len) = format::chunk_range(manifest.size_bytes, index_number, position);
-        if stored.len() as u64 != len {
-            return Err(misfit(hash));
-        }
+        let stored = self.indexes.chunk(&self.repository, &self.backup.manifest, number).await?;
+        let Some(stored) = stored else { return Ok(None) };
+        let offset = number * CHUNK_BYTES;
         let plain = match self.key.clone() {
             Some(key) => blocking(move || key.decrypt(offset, &stored)).await,
             None => stored,

@@ -20,6 +20,9 @@ const CLAIM_INTERVAL: Duration = Duration::from_hours(1);
 /// Search periods before the first prune, and between retries. Six periods can equal the backup interval, so every retry would
 /// collide with the same backups.
 const RETRY_PERIODS: u32 = 7;
+/// A postponed prune doubles its wait for running backups up to this, or else a search period that is shorter than every backup
+/// would postpone it for ever.
+const WAIT_MAX: Duration = Duration::from_secs(16);
 
 #[derive(Default)]
 pub(super) struct Pruner {
@@ -27,6 +30,8 @@ pub(super) struct Pruner {
     turns: RwLock<()>,
     /// Whether a backup has started since the last prune.
     has_work: Cell<bool>,
+    /// How long the last prune waited in vain for running backups, or zero.
+    waited_in_vain: Cell<Duration>,
     /// When this process started its first backup.
     first_backup: Cell<Option<Instant>>,
     claimed: RefCell<Option<Claimed>>,
@@ -124,8 +129,10 @@ impl Pruner {
     async fn prune(&self, schedule: &Schedule<'_>) -> Result<(), Error> {
         let repository = &*schedule.existing_repository().await?;
         // New backups queue behind this lock request, so give up if a slow backup holds the lock.
-        let _turn = timeout(schedule.pace.period(), self.turns.write())
+        let wait = (2 * self.waited_in_vain.take()).min(WAIT_MAX).max(schedule.pace.period());
+        let _turn = timeout(wait, self.turns.write())
             .await
+            .inspect_err(|_| self.waited_in_vain.set(wait))
             .map_err(|_| Error::new(ErrorKind::Conflict, "a backup is still running"))?;
         let objection_time = RETRY_PERIODS * schedule.pace.period();
         if self.withdrawn_at.get().is_some_and(|at| at.elapsed() < objection_time) {

@@ -1,9 +1,11 @@
 //! Checks long-running operations.
 
+use tidewater_proto::ids::VolumeId;
+
 use crate::{
     diagnosis::Problem,
-    schedule::jobs::{Job, Status},
-    state::{ClusterState, snapshot::SnapshotKey},
+    schedule::jobs::{Job, JobId, Status},
+    state::{ClusterState, live::SourceKind, snapshot::SnapshotKey},
 };
 
 pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
@@ -16,7 +18,9 @@ pub(crate) fn stuck(jobs: &[Job]) -> Vec<Problem> {
 }
 
 pub(crate) fn unfinished_rollbacks(state: &ClusterState, jobs: &[Job]) -> Vec<Problem> {
-    let interrupted = jobs.iter().filter(|job| job.status == Status::Interrupted);
+    let interrupted = jobs
+        .iter()
+        .filter(|job| job.status == Status::Interrupted && matches!(job.id, JobId::Rollback(_)));
     let problems = interrupted.map(|Job { id, subject, volume, .. }| {
         if let Some(volume) = *volume
             && let Some(target) = state.jobs.unverified_rollback(volume)
@@ -40,6 +44,44 @@ pub(crate) fn unfinished_rollbacks(state: &ClusterState, jobs: &[Job]) -> Vec<Pr
              `tidewater snapshot rollback`{undo}"
         );
         (subject.clone(), message)
+    });
+    problems.collect()
+}
+
+/// Why a live restore makes no progress.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Stall {
+    NoJob,
+    /// The job's own description.
+    Reported(String),
+}
+
+pub(crate) fn stalled_restores(
+    state: &ClusterState,
+    stall_of: impl Fn(VolumeId) -> Option<Stall>,
+) -> Vec<Problem> {
+    let problems = state.live_restores().filter_map(|(volume, row)| {
+        let name = state.volume_name(volume);
+        let label = row.label();
+        let message = match (row.source.as_ref().map(|source| source.kind), stall_of(volume)) {
+            (Some(_), None) => return None,
+            (None, _) => format!(
+                "the metadata has lost the source of the volume's live restore, so reads of missing data wait and then \
+                 fail; run `tidewater backup restore --resume {name} BACKUP`, or `tidewater volume import --resume`"
+            ),
+            (Some(kind), Some(Stall::NoJob)) => {
+                let command = match kind {
+                    SourceKind::Backup => format!("backup restore --resume {name}"),
+                    SourceKind::Image => "volume import --resume".to_owned(),
+                };
+                format!(
+                    "no job is copying from {label}, so reads of missing data wait and then fail; run \
+                     `tidewater {command}`"
+                )
+            }
+            (Some(_), Some(Stall::Reported(problem))) => format!("in the restore from {label}, {problem}"),
+        };
+        Some((name.to_owned(), message))
     });
     problems.collect()
 }

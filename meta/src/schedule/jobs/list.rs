@@ -21,7 +21,8 @@ use crate::{
         rebalance, roster,
     },
     state::{
-        job::{JobRow, Task},
+        job::{JobRow, JobSize, Task},
+        live::LiveRow,
         migration::{MigrationRow, Phase, member_on},
         rows::ServerRow,
         snapshot::SnapshotKey,
@@ -60,6 +61,7 @@ impl Sources<'_> {
         };
         let mut jobs: Vec<_> = rows.filter_map(describe).collect();
         jobs.extend(state.snapshots.rollbacks.iter().filter_map(|(&id, _)| self.rollback(id)));
+        jobs.extend(state.live_restores().map(|(volume, row)| self.live_restore(volume, row)));
         jobs.extend(self.coding_jobs());
         jobs.extend(state.migrations.running.iter().map(|(_, row)| self.migration(row)));
         jobs.extend(self.device_drains());
@@ -103,6 +105,28 @@ impl Sources<'_> {
                 || remaining == 0 && row.task == Task::UpdateStandby,
             started_ms: Some(row.started_ms),
             ..self.of_volume(id, volume, remaining, "bytes")
+        }
+    }
+
+    fn live_restore(&self, volume: VolumeId, row: &LiveRow) -> Job {
+        let JobSize { total_bytes: total, ref growth } = row.plan;
+        let remaining = total.saturating_sub(row.done_bytes);
+        let left = |&(server, bytes)| (server, space::scale(bytes, remaining, total));
+        let reserved = growth.iter().map(left).collect();
+        let status = match row.session {
+            Some(session) if self.state.attachments.contains(&session) => Status::Running,
+            Some(_) => Status::Interrupted,
+            None => Status::Paused,
+        };
+        Job {
+            status,
+            total,
+            detail: format!("live, from {}", row.label()),
+            // `RESTORE_STALLED` reports a lack of progress, because cancelling this job would not help.
+            is_waiting: true,
+            reserved,
+            started_ms: Some(row.started_ms),
+            ..self.of_volume(JobId::Restore(volume), volume, remaining, "bytes")
         }
     }
 

@@ -116,7 +116,7 @@ named! {
     pub(crate) enum Status {
         Running = "running",
         Paused = "paused",
-        /// A rollback whose client is gone. It waits for an operator.
+        /// A rollback or a live restore whose client is gone. It waits for an operator.
         Interrupted = "interrupted",
         Cancelling = "cancelling",
         /// See [`progress::Tracker`].

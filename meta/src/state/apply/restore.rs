@@ -319,7 +319,7 @@ impl Known<'_> {
             member.fresh = false;
         }
         let mut snapshots =
-            self.state.snapshots.for_restored_segment(segment, &record.snapshots.deleted);
+            self.state.snapshots_for_restored_segment(segment, &record.snapshots.deleted);
         snapshots.is_origin_unknown =
             self.backup.as_ref().is_some_and(|backup| backup.snapshots.is_origin_unknown);
         Some(SegmentRecord {

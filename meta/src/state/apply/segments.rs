@@ -73,7 +73,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
         primary: members[0].replica,
         primary_run: run_of(step.state, members[0].server),
         members,
-        snapshots: step.state.snapshots.for_new_segment(id),
+        snapshots: step.state.snapshots_for_new_segment(id),
         coding: step.state.erasure.for_new_segment(id),
         ..empty_record(&volume, segment)
     };

@@ -7,7 +7,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Step, erasure, events::Note, failover, keys, migration, old_logs::records_sizes, predict,
+    Step, erasure, events::Note, failover, keys, live, migration, old_logs::records_sizes, predict,
     quota, sets, snapshot, standby::guards, templates,
 };
 use crate::state::{
@@ -69,14 +69,24 @@ fn note(volume: &VolumeRow, detail: String) -> Note<'static> {
     Note::by("operator", volume.name.clone(), detail)
 }
 
-pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
-    check_free_name(step.state, &args.name)?;
-    check_size(step.state, args.size_bytes)?;
-    check_replicas(args.replicas)?;
-    if step.state.volumes.len() >= VOLUMES_MAX {
+/// Checks that all of `volumes`, whose names differ, can be created.
+pub(super) fn check_all_new(
+    state: &ClusterState,
+    volumes: &[CreateVolume],
+) -> Result<(), Rejected> {
+    for args in volumes {
+        check_free_name(state, &args.name)?;
+        check_size(state, args.size_bytes)?;
+        check_replicas(args.replicas)?;
+    }
+    if state.volumes.len() + volumes.len() > VOLUMES_MAX {
         return Err(Rejected::LimitReached { what: Limit::Volumes, limit: VOLUMES_MAX });
     }
-    quota::check_new(step.state, args, None)?;
+    quota::check_new(state, volumes, None)
+}
+
+pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
+    check_all_new(step.state, std::slice::from_ref(args))?;
     Ok(Applied::Volume(insert(step, args)))
 }
 
@@ -168,9 +178,11 @@ pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
     let id = volume.id;
     templates::dead_descendants(step.state, &volume)?;
     failover::check_delete(step.state, id)?;
-    if let Some(held) = step.state.attachments_of(id).next() {
+    let job = live::job_session(step.state, id);
+    if let Some(held) = step.state.attachments_of(id).find(|held| Some(held.session) != job) {
         return Err(super::attachments::held_by(held));
     }
+    live::end_job(step, id);
     let purge_ms = step.now_ms.saturating_add(keep_ms);
     let deleted_ms = step.now_ms;
     let deletion = step.revision;
@@ -255,6 +267,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     snapshot::forget_volume(step, id);
     step.state.jobs.rows.remove(&id);
     step.state.jobs.cancelled.remove(&id);
+    step.state.jobs.live.remove(&id);
     step.state.policies.backups.rows.remove(&id);
     step.state.policies.standbys.rows.remove(&id);
     super::limits::forget_volume(step, id);

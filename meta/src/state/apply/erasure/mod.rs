@@ -92,6 +92,7 @@ fn set_policy(step: &mut Step<'_>, volume: &VolumeRow, policy: Option<CodingPoli
         event(step, volume, "off".to_owned());
         return Ok(Applied::Done);
     };
+    step.state.check_restored(id, "erasure-coded")?;
     check_scheme(step.state, policy.scheme, volume.replicas)?;
     if step.state.erasure.policies.get(&id) == Some(&policy) {
         return Ok(Applied::Unchanged);

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{Step, attachments, erasure::cancel, events::Note, quota, snapshot::rollback, volumes};
+use super::{
+    Step, attachments, erasure::cancel, events::Note, live, quota, snapshot::rollback, volumes,
+};
 use crate::state::{
     ClusterState,
     command::{CreateVolume, REPAIR},
@@ -22,7 +24,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::BeginRollback { session, snapshot, wants_undo, plan } => {
             rollback::begin(step, *session, snapshot, *wants_undo, plan)
         }
-        Op::LockRollback { session } => rollback::lock(step, *session),
+        Op::LockRollback { session } => rollback::lock(step, &[*session]),
         Op::BeginFlatten { session, plan } => begin_flatten(step, *session, plan),
         Op::BeginImport { volume, name, plan } => begin_import(step, volume, name, plan),
         Op::FinishImport { session } => finish_import(step, *session),
@@ -33,15 +35,21 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             Ok(Applied::Done)
         }
         Op::Abandon { volume, session } => Ok(abandon(step, *volume, *session)),
+        Op::Cancel { volume, .. } if step.state.jobs.live.contains(volume) => {
+            live::pause(step, *volume);
+            Ok(Applied::Done)
+        }
         Op::Cancel { volume, force } => cancel_client_job(step, *volume, *force),
         Op::CancelEncode { volume } => cancel::encode(step, *volume),
         Op::CancelThaw { volume } => cancel::thaw(step, *volume),
+        Op::Live(op) => live::apply(step, op),
     }
 }
 
 /// Drops the jobs of a metadata backup. Each may have finished since, so cleaning up an import, or resuming or undoing
 /// a rollback, could destroy later writes. A rollback is unlocked, and stays listed as unverified.
 pub(super) fn begin_restore(state: &mut ClusterState) {
+    live::begin_restore(state);
     let mut targets = BTreeMap::new();
     for (&volume, row) in state.jobs.rows.iter() {
         // A prepared rollback may have begun to write after the backup.
@@ -51,6 +59,7 @@ pub(super) fn begin_restore(state: &mut ClusterState) {
     }
     targets.extend(state.snapshots.rollbacks.iter().map(|(&volume, lock)| (volume, lock.snapshot)));
     state.snapshots.rollbacks.clear();
+    state.snapshots.rollback_groups.clear();
     state.jobs.rows.clear();
     for (volume, snapshot) in targets {
         let task = Task::PrepareRollback { snapshot, wants_undo: false };
@@ -112,6 +121,7 @@ pub(super) fn begin(
 
 fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &JobSize) -> Outcome {
     let volume = attachments::volume_of(step.state, session)?;
+    step.state.check_restored(volume, "flattened")?;
     if !step.state.snapshots.clones.contains(&volume) {
         return Err(Rejected::conflict("the volume is not a clone"));
     }
@@ -126,7 +136,7 @@ fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Job
         return Ok(Applied::Volume(id));
     }
     volumes::check_free_name(step.state, name)?;
-    quota::check_new(step.state, args, Some(name))?;
+    quota::check_new(step.state, std::slice::from_ref(args), Some(name))?;
     let applied = volumes::create(step, args)?;
     if let Applied::Volume(id) = applied {
         begin(step, id, None, task, plan)?;

@@ -131,22 +131,46 @@ pub(super) fn clone(
     size_bytes: Option<u64>,
 ) -> Outcome {
     let parent = readable_named(step.state, volume, snapshot)?;
-    let clones = &step.state.snapshots.clones;
+    let args = plan_clone(step.state, parent, name, size_bytes)?;
+    create_clone(step, parent, &args)
+}
+
+/// Describes a clone of `parent`. Does not check that the volume can be created.
+pub(super) fn plan_clone(
+    state: &ClusterState,
+    parent: SnapshotKey,
+    name: &str,
+    size_bytes: Option<u64>,
+) -> Result<CreateVolume, Rejected> {
+    let clones = &state.snapshots.clones;
     let up = |volume: &VolumeId| clones.get(volume).map(|row| row.parent.volume);
     if std::iter::successors(Some(parent.volume), up).nth(DEPTH_MAX).is_some() {
         let message = format!("a clone may have {DEPTH_MAX} ancestors; flatten one of them first");
         return Err(Rejected::conflict(message));
     }
-    let VolumeRow { replicas, durability, mut sizes, .. } = volumes::named(step.state, volume)?;
-    let inherited = readable(step.state, parent)?.size_bytes;
+    let id = parent.volume;
+    let row = state.volumes.get(&id).filter(|row| row.trashed.is_none());
+    let &VolumeRow { replicas, durability, .. } = row.ok_or(Rejected::UnknownVolumeId { id })?;
+    let inherited = readable(state, parent)?.size_bytes;
     let size_bytes = size_bytes.unwrap_or(inherited);
     if size_bytes < inherited {
         let message = format!("a clone cannot be smaller than its snapshot of {inherited} bytes");
         return Err(Rejected::invalid(message));
     }
-    let keys = step.state.key_slots(parent.volume).cloned();
-    let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability, keys };
-    let applied = volumes::create(step, &args)?;
+    let keys = state.key_slots(id).cloned();
+    Ok(CreateVolume { name: name.to_owned(), size_bytes, replicas, durability, keys })
+}
+
+pub(super) fn create_clone(
+    step: &mut Step<'_>,
+    parent: SnapshotKey,
+    args: &CreateVolume,
+) -> Outcome {
+    let &CreateVolume { ref name, size_bytes, .. } = args;
+    let inherited = readable(step.state, parent)?.size_bytes;
+    let history = step.state.volumes.get(&parent.volume).map(|row| row.sizes.clone());
+    let mut sizes = history.unwrap_or_default();
+    let applied = volumes::create(step, args)?;
     if let Applied::Volume(id) = applied {
         step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });
         // The clone inherits the size history up to the snapshot's size, because its file system may still have an
@@ -166,6 +190,7 @@ pub(super) fn clone(
 
 pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome {
     let volume = attachments::volume_of(step.state, session)?;
+    step.state.check_restored(volume, "flattened")?;
     if !step.state.snapshots.clones.contains(&volume) {
         return Ok(Applied::Unchanged);
     }

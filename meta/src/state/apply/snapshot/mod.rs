@@ -2,6 +2,7 @@
 //! Snapshots: cuts, deletion and schedules.
 
 mod access;
+pub(crate) mod group;
 mod reconcile;
 pub(super) mod rollback;
 #[cfg(test)]
@@ -10,6 +11,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
+    feature_level::RELEASE_0_5,
     ids::VolumeId,
     snapshot::{Cut, SnapshotSet},
 };
@@ -28,7 +30,7 @@ use crate::state::{
 };
 
 /// Snapshots of admins and schedules per volume.
-const SNAPSHOTS_MAX: usize = 256;
+pub(crate) const SNAPSHOTS_MAX: usize = 256;
 /// The most snapshots per volume that programs may own. They are counted separately, so that a program cannot use up
 /// `SNAPSHOTS_MAX`. A segment's version table has room for somewhat more than both limits together.
 const OWNED_MAX: usize = 32;
@@ -61,7 +63,10 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
         }
-        Op::FinishRollback { session } => rollback::finish(step, *session),
+        Op::CloneGroup(clones) => group::clone(step, clones),
+        Op::FinishRollback { session } => rollback::finish(step, &[*session]),
+        Op::LockGroupRollback(sessions) => rollback::lock(step, sessions),
+        Op::FinishGroupRollback(sessions) => rollback::finish(step, sessions),
         Op::FinishFlatten { session } => access::finish_flatten(step, *session),
         Op::SetSchedule { volume, schedule } => set_schedule(step, volume, *schedule),
         Op::Reconcile(reports) => Ok(reconcile::run(step, reports)),
@@ -73,7 +78,11 @@ fn note(step: &mut Step<'_>, actor: &str, subject: String, detail: impl Into<Str
 }
 
 /// Applies `change` to the set of each segment of `volume`, given the segment's index.
-fn edit_segments(step: &mut Step<'_>, volume: VolumeId, change: impl Fn(u32, &mut SnapshotSet)) {
+pub(super) fn edit_segments(
+    step: &mut Step<'_>,
+    volume: VolumeId,
+    change: impl Fn(u32, &mut SnapshotSet),
+) {
     let records: Vec<_> = step.state.segments_of(volume, 0).cloned().collect();
     for before in records {
         let mut record = before.as_ref().clone();
@@ -104,6 +113,7 @@ pub(crate) fn check_begin(state: &ClusterState, args: &Begin) -> Result<Vec<Volu
             return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
         }
         rollback::check_unlocked(state, &row)?;
+        state.check_restored(row.id, "snapshotted or backed up")?;
         guards::check_snapshot(state, row.id, &args.followers)?;
         let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
         // An undo snapshot or a standby's next backup may exceed the limit by one, so the limit blocks neither.
@@ -137,6 +147,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
     if volumes.iter().any(|volume| step.state.snapshots.cut_of(volume.id).is_some()) {
         return Err(Rejected::NotReady);
     }
+    let is_counted = volumes.len() > 1 && step.state.feature_level() >= RELEASE_0_5;
     let row = SnapshotRow {
         name: args.name.clone(),
         size_bytes: 0,
@@ -148,6 +159,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
         temporary: args.temporary,
         owner: args.owner.clone(),
         policy: args.policy.clone(),
+        cut_volumes: if is_counted { volumes.len() as u32 } else { 0 },
     };
     Ok(put_cut(step, step.revision.0, &volumes, &row, hold_ms))
 }
@@ -380,6 +392,7 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     }
     tables.clones.remove(&volume);
     tables.rollbacks.remove(&volume);
+    tables.rollback_groups.remove(&volume);
     tables.schedules.remove(&volume);
     step.state.policies.protection.assigned.remove(&volume);
     step.state.policies.protection.records.remove(&volume);

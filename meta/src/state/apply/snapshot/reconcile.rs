@@ -10,6 +10,7 @@ use tidewater_proto::{
 use super::{Step, access, edit_segments, note};
 use crate::state::{
     ClusterState,
+    apply::live,
     command::REPAIR,
     outcome::Applied,
     snapshot::{CloneRow, Ranges, SnapshotKey, SnapshotRow, TableReport},
@@ -37,6 +38,7 @@ pub(super) fn run(step: &mut Step<'_>, reports: &[TableReport]) -> Applied {
         if record.is_some_and(|r| r.revision == report.revision && r.snapshots.cut.is_none()) {
             take_snapshots(step, report);
             take_origin(step, report);
+            live::take_origin(step, report.segment, report.origin);
             settle_unknown_origin(step, report);
             applied = Applied::Done;
         }
@@ -83,6 +85,7 @@ fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
             expected,
             scheduled: false,
             policy: None,
+            cut_volumes: 0,
             request: 0,
             temporary: false,
             owner: String::new(),
@@ -148,6 +151,6 @@ fn take_origin(step: &mut Step<'_>, report: &TableReport) {
             edit_segments(step, volume, |_, set| set.origin = origin);
             note(step, REPAIR, step.state.snapshot_label(parent), format!("found clone {volume}"));
         }
-        (Origin::Empty | Origin::Flattened | Origin::Clone { .. }, _) => {}
+        (Origin::Empty | Origin::Flattened | Origin::Clone { .. } | Origin::Restore { .. }, _) => {}
     }
 }

@@ -89,6 +89,7 @@ pub(super) fn check_role(
     if role == Role::Follow {
         return following(state, volume).map(drop);
     }
+    state.check_restored(volume, "demoted")?;
     let is_user = |a: &&AttachmentRow| a.snapshot == 0 && a.standby_role.is_none() && !a.is_probe();
     let program = state.failover.owner(volume).filter(|(_, p)| p.enabled || p.holder.is_some());
     let problem = if let Some((program, _)) = program {
