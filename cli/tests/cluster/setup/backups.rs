@@ -1,5 +1,7 @@
 //! The backup service that a policy sets up.
 
+use std::collections::BTreeSet;
+
 use super::{CONFLICT, Hosts, USAGE};
 use crate::operations::section;
 
@@ -11,7 +13,9 @@ fn first_policy_with_a_repository_sets_up_a_service_that_backs_up() {
     hosts.install_package("node1");
     let _host = hosts.add("node1", "tidewater setup --disk /srv/nvme0");
     let create = section(GUIDE)[0].replace("/mnt/backups", "$PWD/backups") + " --timeout 1m";
-    let settings = || hosts.read("node1/etc/backup-schedule.env");
+    let settings = || -> BTreeSet<_> {
+        hosts.read("node1/etc/backup-schedule.env").lines().map(str::to_owned).collect()
+    };
     let untouched = settings();
     hosts.shell.run(
         "head -c 1M /dev/urandom >image; tidewater volume import image prod/db --replicas 1 --timeout 1m
@@ -29,9 +33,8 @@ fn first_policy_with_a_repository_sets_up_a_service_that_backs_up() {
 
     // The key comes through a pipe, so the service must have a copy.
     hosts.shell.run(&format!("{create} --key-file <(cat key) 2>notes"));
-    let notes = hosts.read("notes");
-    let start = notes.lines().find_map(|line| line.trim().strip_prefix('(')?.strip_suffix(')'));
-    let _service = hosts.shell.start(start.unwrap_or_else(|| panic!("no command in {notes}")));
+    hosts.shell.run("grep -F '(set -a' notes | tr -d '()' >service");
+    let _service = hosts.shell.start("bash service");
     hosts.shell.await_code("tidewater backup verify prod/db --repo backups --key-file key", 0);
     hosts.shell.run("test $(stat -c %a node1/etc/backup-*.key) = 600");
     let installed = settings();

@@ -108,7 +108,7 @@ export const policies = () => [
     loaded(read("policies"), ({ items }) => [
       policyList(items, "There are no policies. A policy takes snapshots and backups of its volumes on a schedule."),
       items.some(({ form }) => form.repo) &&
-        note("To start the backup service, run as root on one host: ", command("policy set", ["NAME"], { repo: "LOCATION" })),
+        note("As root on one host, start the backup service: ", command("policy set", ["NAME"], { repo: "LOCATION" })),
     ]),
   ),
   actions({
