@@ -28,8 +28,10 @@ fn prometheus_discovers_every_process_from_one_address_and_keeps_a_dead_one() {
     let _first = add(1, "tidewater setup --expose-metrics");
     let _second = add(2, "tidewater join");
     let port = hosts.shell.port();
-    let gateway =
-        format!("tidewater gateway run --config node2/etc/gateway.toml --listen 127.0.0.1:{port}");
+    let gateway = format!(
+        "env TIDEWATER_CONFIG_DIR=node2/etc tidewater gateway run --config node2/etc/gateway.toml \
+         --listen 127.0.0.1:{port}"
+    );
     let gateway = hosts.shell.start(&gateway);
 
     // The guide's configuration, but for a follower.
