@@ -6,7 +6,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde::Serialize;
@@ -37,6 +37,7 @@ use super::{
 };
 
 const FIRST_META_ID: u64 = 1;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const TOKEN_HOSTS: u32 = 10;
 const TOKEN_TTL: Duration = Duration::from_hours(1);
 
@@ -289,11 +290,20 @@ async fn initialise(endpoint: &str, timeout: Duration) -> Result<String, Failure
         ..rpc::MetaNode::default()
     };
     let request = rpc::InitClusterRequest { nodes: vec![node], ..Default::default() };
-    match cluster.init_cluster(request).await {
-        Ok(reply) => Ok(reply.cluster),
-        Err(error) => {
-            let existing = cluster.status(rpc::StatusRequest {}).await?.cluster;
-            if existing.is_empty() { Err(error.into()) } else { Ok(existing) }
+    let began = Instant::now();
+    loop {
+        let error = match cluster.init_cluster(request.clone()).await {
+            Ok(reply) => return Ok(reply.cluster),
+            Err(error) => error,
+        };
+        let existing = cluster.status(rpc::StatusRequest {}).await?.cluster;
+        if !existing.is_empty() {
+            return Ok(existing);
         }
+        // The node refuses itself if it misses one short probe, which can happen on a busy machine.
+        if began.elapsed() >= timeout {
+            return Err(error.into());
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
