@@ -165,7 +165,7 @@ impl Move {
             replace_endpoint(&machine.config, &old, &new)?;
         }
         settings::edit_file(&file, |table| {
-            self.move_addresses(table, &["listen", "advertise", "metrics-listen"])
+            self.move_addresses(table, &["listen", "advertise", "metrics-listen"]);
         })
     }
 
