@@ -54,7 +54,9 @@ pub async fn back_up<W: Fn(f64) -> Result<(), Error>>(
     match Box::pin(crate::scrub::run(cluster, &repository, &destination.address, watch)).await {
         Ok(scrubbed) => check_undamaged(&backups, &scrubbed.damaged)?,
         Err(error) => {
-            eprintln!("warning: the backup is complete, but the repository's check is not: {error}")
+            eprintln!(
+                "warning: the backup is complete, but the repository's check is not: {error}"
+            );
         }
     }
     Ok(backups)

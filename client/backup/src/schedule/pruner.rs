@@ -119,7 +119,7 @@ impl Pruner {
         match self.prune(schedule).await {
             Ok(()) => return interval,
             Err(error) if error.kind == ErrorKind::Conflict => {
-                tracing::info!("postponed a prune: {error}")
+                tracing::info!("postponed a prune: {error}");
             }
             Err(error) => schedule.warn("prune", &error),
         }
