@@ -26,7 +26,7 @@ follow_guide() {
   local section command version
   version=$(ls /usr/lib/postgresql)
   section=$(sed -n "/^## $1\$/,/^## /{s|postgresql/15|postgresql/$version|g;p}" /usr/share/doc/tidewater/docs/guides/postgresql.md)
-  sed -n '/^...toml$/,/^...$/{//!p}' <<<"$section" >pg.toml
+  sed -n '/^\x60\{3\}toml$/,/^\x60\{3\}$/{//!p}' <<<"$section" >pg.toml
   sed -n 's/^[#$] //p' <<<"$section" >commands
   [ -s commands ]
   await tidewater health
