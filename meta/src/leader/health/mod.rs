@@ -18,6 +18,7 @@ use crate::{
     consensus::Consensus,
     diagnosis::{
         Finding, Findings, Observations, Source, Warnings,
+        backup_failures::BackupFailures,
         checks::{self, segments::SegmentCheck},
         observations::ClockEvidence,
         warnings::Raised,
@@ -99,6 +100,7 @@ pub(crate) struct Reviewer {
     pub(crate) clients: Arc<Clients>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) warnings: Arc<Warnings>,
+    pub(crate) backup_failures: Arc<BackupFailures>,
     pub(crate) probed: Arc<Probed>,
     pub(crate) prefers_redundancy: bool,
 }
@@ -111,6 +113,11 @@ impl Reviewer {
         let servers = Statuses::of_all(&self.consensus.view().state, &detector, now);
         let clocks = self.clock_evidence();
         let refused_directories = self.fleet.registrations().refusals(now);
+        let outdated_settings = {
+            let view = self.consensus.view();
+            let destinations = crate::health::settings::destinations(&view.state);
+            self.clients.settings().judge(&destinations, now)
+        };
         let client_credentials = self.clients.processes().reporters(now);
         let reporting_hosts = self.clients.processes().hosts().map(str::to_owned).collect();
         let client_shortages =
@@ -133,6 +140,7 @@ impl Reviewer {
             detector,
             clocks,
             refused_directories,
+            outdated_settings,
             client_credentials,
             reporting_hosts,
             expiring_certificates: expiring.into_iter().map(Into::into).collect(),
@@ -164,6 +172,7 @@ impl Reviewer {
                 raised.insert(finding, check(&self.consensus.view().state, observed).into());
             }
         }
+        self.backup_failures.quote(&self.consensus.view().state, self.consensus.now(), &mut raised);
         raised
     }
 
