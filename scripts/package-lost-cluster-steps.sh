@@ -14,7 +14,7 @@ protect_cluster() {
   tidewater policy create standard --prefix pg/ --repo /mnt/backups --key-file backup.key
   await prints '^planned +volume +pg/data' in_repository restore --all --dry-run
   await prints '^planned +volume +pg/obsolete' in_repository restore --all --dry-run
-  await tidewater volume delete pg/obsolete
+  await tidewater volume delete pg/obsolete --yes
   await prints 'pg/obsolete +was deleted' in_repository restore --all --dry-run
   await tidewater health
 }
@@ -31,7 +31,7 @@ follow_recovery() {
 check_restored_cluster() {
   await prints '^5000050000$' query 'SELECT sum(id) FROM orders'
   [ "$(tidewater volume list -o name)" = pg/data ]
-  prints '^weight +200' tidewater volume show pg/data
+  prints 'weight 200' tidewater volume show pg/data
   prints '^pg/ ' tidewater quota list
   await prints '^2$' backed_up_clusters
   await query 'INSERT INTO orders VALUES (0)'

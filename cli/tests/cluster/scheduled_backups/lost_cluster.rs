@@ -105,7 +105,7 @@ fn lose_cluster(shared: &Path) -> (String, Vec<String>) {
     follow(&old, GUIDE[0], "");
     old.shell.run("! tidewater quota set x --size 1MiB --tls-dir service && ! grep -rqa -e pg/data -e standard $TIDEWATER_BACKUP_REPO");
 
-    old.shell.await_code("tidewater volume delete web/gone", 0);
+    old.shell.await_code("tidewater volume delete web/gone --yes", 0);
     old.shell.await_code(&format!("{RESTORE} --dry-run | grep 'web/gone.*was deleted'"), 0);
     assert_eq!(old.shell.code_of(&format!("{RESTORE} --yes --force")), Some(3), "its own cluster");
     drop(service);
@@ -113,6 +113,7 @@ fn lose_cluster(shared: &Path) -> (String, Vec<String>) {
     expected.retain(|setting| !setting.contains("unsaved"));
     // These changes come after the last settings, and one volume has a newer backup than its group.
     old.create("late");
+    old.shell.run("tidewater program stop pg");
     old.write("pg/data", 8, MIB);
     old.shell.run("tidewater backup create late; tidewater backup create pg/data");
     crate::transcript::assert_current(&GUIDE[..1], &old.shell.printed());
@@ -164,10 +165,10 @@ fn lost_cluster_returns_with_its_settings_and_without_its_deleted_volumes() {
     // The new cluster's backups name their origin, and its own settings do not make the repetition ambiguous.
     let _service = new.schedule("--policies");
     new.shell.await_code("test $(ls $TIDEWATER_BACKUP_REPO/settings | wc -l) = 2", 0);
-    new.shell.run(&format!(
-        "tidewater standby list -o jsonl | grep pg/data | grep promoted | grep {old}"
-    ));
-    new.shell.run("tidewater volume delete late; tidewater quota clear web/");
+    let standby = new.cluster.block_on(new.cluster.control().get_standby("pg/data")).unwrap();
+    let origin = standby.as_ref().and_then(tidewater_backup::Origin::of);
+    assert_eq!(origin.map(|origin| origin.cluster).as_ref(), Some(&old));
+    new.shell.run("tidewater volume delete late --yes; tidewater quota clear web/");
     let repeated = restore(&new, "");
     assert!(detail(&repeated, "skipped volume late").contains("deleted since"));
     detail(&repeated, "restored quota-bytes web/");

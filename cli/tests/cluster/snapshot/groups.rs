@@ -54,7 +54,7 @@ fn group_is_cloned_rolled_back_and_undone_entirely_or_not_at_all() {
 
     // Either clone alone would fit into the quota.
     ok(c, "quota set scratch/ --size 24MiB");
-    refused(c, "snapshot clone --group db/wal@s", 4, "quota");
+    refused(c, "snapshot clone --group db/wal@s", 1, "quota");
     refused(c, "snapshot clone --group db/wal@s copy", 2, "must contain {}");
     assert_eq!(ok(c, "volume list")["items"].as_array().map(Vec::len), Some(2));
     ok(c, "quota set scratch/ --size 25MiB");

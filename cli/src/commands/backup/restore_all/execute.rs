@@ -40,7 +40,7 @@ pub(super) async fn run(
         for step in group {
             match &created {
                 Err(failure) if step.row.state == State::Planned => {
-                    step.row.end(State::Failed, failure)
+                    step.row.end(State::Failed, failure);
                 }
                 _ => record(context, step).await?,
             }

@@ -187,7 +187,7 @@ fn volume_step(
         Some(volume) if volume.restore.is_some() => row.end(State::Usable, "by an earlier run"),
         Some(_) => row.end(State::Restored, "by an earlier run"),
         None if recorded.is_some() => {
-            row.end(State::Skipped, "was restored, and has been deleted since")
+            row.end(State::Skipped, "was restored, and has been deleted since");
         }
         None if namesake.is_some() => {
             row.end(
