@@ -16,7 +16,7 @@ use crate::{
     fleet::Millis,
     health::{
         holders::Holders, lineage::Registrations, lost::LostReplicas, mounts::MountReports,
-        processes::Processes,
+        processes::Processes, settings::SettingsCopies,
     },
     schedule::Overview,
     state::ClusterState,
@@ -77,6 +77,7 @@ pub(crate) struct Clients {
     mounts: Mutex<MountReports>,
     processes: Mutex<Processes>,
     shortages: Mutex<Shortages>,
+    settings: Mutex<SettingsCopies>,
 }
 
 impl Clients {
@@ -90,6 +91,10 @@ impl Clients {
 
     pub(crate) fn processes(&self) -> MutexGuard<'_, Processes> {
         lock(&self.processes)
+    }
+
+    pub(crate) fn settings(&self) -> MutexGuard<'_, SettingsCopies> {
+        lock(&self.settings)
     }
 
     /// The client processes that are short of a resource, each under its oldest session.

@@ -55,6 +55,7 @@ pub mod recovery;
 pub mod resources;
 pub mod rocks_log;
 pub mod settings;
+pub mod shell;
 pub mod snapshot;
 pub mod template;
 pub mod testing;

@@ -193,7 +193,8 @@ fn ca_parameters(
 /// The granted volumes, as printed.
 fn grants(identity: &Identity) -> Vec<String> {
     let read_only = identity.read_only_volumes.iter().map(|name| format!("{name} (read-only)"));
-    identity.volumes.iter().cloned().chain(read_only).collect()
+    let settings = identity.reads_settings.then(|| "(settings)".to_owned());
+    identity.volumes.iter().cloned().chain(read_only).chain(settings).collect()
 }
 
 /// Describes a certificate.

@@ -74,7 +74,11 @@ fn own_command() -> anyhow::Result<String> {
     let is_on_path = found.is_some_and(|file| {
         file.is_absolute() && file.canonicalize().is_ok_and(|real| real == own)
     });
-    Ok(if is_on_path { NAME.to_owned() } else { tidewater_join::quoted(&own.to_string_lossy()) })
+    Ok(if is_on_path {
+        NAME.to_owned()
+    } else {
+        tidewater_proto::shell::quoted(&own.to_string_lossy())
+    })
 }
 
 fn start_console(endpoints: &[String]) -> Result<(String, Box<dyn Any>), Failure> {

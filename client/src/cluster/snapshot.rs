@@ -29,6 +29,10 @@ super::service_calls! {
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
     /// Returns one snapshot.
     get_snapshot(SnapshotRequest) -> Snapshot;
+    /// Lists the snapshots that were cut together with one, including itself. All must still be readable.
+    list_snapshot_group(SnapshotRequest) -> ListSnapshotsReply;
+    /// Clones several snapshots of one cut. Creates all of the clones, or none.
+    clone_snapshot_group(CloneGroupRequest) -> Empty;
     /// Deletes a snapshot that has no clones. Its readers get errors, and its space is freed in the background.
     delete_snapshot(DeleteSnapshotRequest) -> Empty;
     /// Sets or removes a volume's snapshot schedule.

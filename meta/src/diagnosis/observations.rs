@@ -43,6 +43,8 @@ pub(crate) struct Observations {
     pub(crate) detector: Detector,
     /// The recent attempts to register from a copy of a chunkserver's directory.
     pub(crate) refused_directories: Vec<Problem>,
+    /// The backup repositories that may lack the current settings.
+    pub(crate) outdated_settings: Vec<Problem>,
     /// The TLS reports of gateways and clients.
     pub(crate) client_credentials: Vec<Reporter>,
     /// The hosts from which a gateway or client has sent a TLS report.

@@ -10,6 +10,7 @@ pub(crate) mod lost;
 pub(crate) mod mounts;
 pub(crate) mod processes;
 pub(crate) mod readers;
+pub(crate) mod settings;
 pub(crate) mod space;
 pub(crate) mod standbys;
 pub(crate) mod state_hashes;

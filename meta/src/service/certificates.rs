@@ -279,7 +279,7 @@ fn check_renewable(
     }
 }
 
-fn describe(
+pub(super) fn describe(
     line: Line,
     row: &LineRow,
     lists: &Revocations,

@@ -47,6 +47,18 @@ impl Limits {
         self.0.set(setting, value);
         self
     }
+
+    /// The changes that give a volume without settings these settings.
+    pub(crate) fn changes(self) -> Vec<Change> {
+        let all = Setting::ALL.iter().map(|&setting| (setting, self.0.get(setting)));
+        all.filter(|(_, value)| value.is_some()).collect()
+    }
+}
+
+impl From<rpc::VolumeLimits> for Limits {
+    fn from(limits: rpc::VolumeLimits) -> Self {
+        Self(limits)
+    }
 }
 
 impl From<Limits> for rpc::VolumeLimits {

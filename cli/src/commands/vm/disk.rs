@@ -5,8 +5,7 @@ use std::{path::PathBuf, process::Command};
 use quick_xml::escape::escape;
 use serde::Serialize;
 use tidewater_client::gateway::VhostUserDirectory;
-use tidewater_join::quoted;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, shell::quoted};
 
 use crate::{
     commands::{Context, volume},

@@ -150,6 +150,15 @@ impl Scope<'_> {
         }
     }
 
+    pub(super) fn sessions(&self, sessions: &[u64]) -> Result<(), Denial> {
+        sessions.iter().try_for_each(|&session| self.session(session))
+    }
+
+    pub(super) fn settings(&self) -> Result<(), Denial> {
+        let denial = || forbidden("read the settings", "a certificate issued with --read-settings");
+        self.identity.reads_settings.then_some(()).ok_or_else(denial)
+    }
+
     /// Allows sessions that have ended, so that the reply can list them without failing the heartbeats of the other sessions.
     pub(super) fn heartbeats(&self, sessions: &[u64]) -> Result<(), Denial> {
         let mut rows = sessions.iter().filter_map(|&id| self.state.attachments.get(&SessionId(id)));

@@ -18,7 +18,7 @@ use crate::state::{
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
     snapshot::{Begin, SnapshotKey},
-    standby::{Commit, Held, Op, Phase, Role, SNAPSHOT_ALIAS, Source, StandbyRow},
+    standby::{Backup, Commit, Held, Op, Phase, Role, SNAPSHOT_ALIAS, Source, StandbyRow},
 };
 
 const INTERVAL_MS_MIN: u64 = 1_000;
@@ -43,7 +43,15 @@ fn label(Source { cluster, volume_id, volume }: &Source) -> String {
     format!("{volume:?} (volume {volume_id} in cluster {cluster})")
 }
 
-fn validate(source: &Source) -> Result<(), Rejected> {
+pub(super) fn validate_backup(backup: &Backup) -> Result<(), Rejected> {
+    let is_valid = (backup.id.is_empty() || volumes::is_name(&backup.id))
+        && backup.group.len() <= snapshot::GROUP_MAX
+        && backup.lineage.len() <= LINEAGE_BYTES_MAX;
+    let invalid = || Rejected::invalid("the backup's id, group or lineage is invalid or too long");
+    is_valid.then_some(()).ok_or_else(invalid)
+}
+
+pub(super) fn validate(source: &Source) -> Result<(), Rejected> {
     let is_valid = volumes::is_name(&source.cluster) && volumes::is_name(&source.volume);
     is_valid.then_some(()).ok_or_else(|| Rejected::invalid("the standby's source is invalid"))
 }
@@ -154,12 +162,7 @@ pub(crate) fn check_commit(
 fn check_member(state: &ClusterState, commit: &Commit) -> Result<(), Rejected> {
     let Commit { volume, session, source, backup, keys } = commit;
     validate(source)?;
-    let is_valid = (backup.id.is_empty() || volumes::is_name(&backup.id))
-        && backup.group.len() <= snapshot::GROUP_MAX
-        && backup.lineage.len() <= LINEAGE_BYTES_MAX;
-    if !is_valid {
-        return Err(Rejected::invalid("the backup's id, group or lineage is invalid or too long"));
-    }
+    validate_backup(backup)?;
     let attachment = attachments::find(state, *session)?;
     // Only a standby that awaits its first backup has no data of its own. An unverified standby may have been promoted.
     let is_empty =
