@@ -217,6 +217,12 @@ fn the_volume_is_served_while_hosts_are_sick_and_attached_afterwards() {
 }
 
 #[test]
+fn a_set_recovers_without_a_sick_member_that_blocks_its_activation() {
+    let faults = must_pass_with_sick_hosts(508, &mut Stalls::default());
+    assert!(faults.contains("OverwritesFail") && faults.contains("Starved(Server"), "{faults}");
+}
+
+#[test]
 #[ignore = "a long search; `make jepsen` runs it"]
 fn fresh_seeds_are_served_while_hosts_are_sick() {
     let first = tidewater_proto::testing::seed() % (1 << 48) + 100;

@@ -68,6 +68,8 @@ pub(super) struct Connectivity<'a> {
     pub(super) members: &'a MemberPlanner<'a>,
     pub(super) spares: &'a SparePool<'a>,
     pub(super) record: &'a SegmentRecord,
+    /// Whether the primary's activation has stalled.
+    pub(super) is_stuck: bool,
 }
 
 impl Connectivity<'_> {
@@ -148,7 +150,16 @@ impl Connectivity<'_> {
     }
 
     fn live(&self) -> impl Iterator<Item = &Member> {
-        self.record.members.iter().filter(|member| !self.world.is_down(member))
+        self.record.members.iter().filter(|member| self.takes_part(member))
+    }
+
+    fn takes_part(&self, member: &Member) -> bool {
+        !self.world.is_down(member) && !self.blocks_activation(member)
+    }
+
+    /// An activation needs every member's disk, and a set that does not serve cannot fill a learner to replace a sick one.
+    fn blocks_activation(&self, member: &Member) -> bool {
+        self.is_stuck && !self.record.is_served() && self.world.servers[member.server].disks.is_sick
     }
 
     /// The members that the set needs to serve. It may be below its floor, because a lost member leaves regardless.
@@ -157,7 +168,7 @@ impl Connectivity<'_> {
     }
 
     fn works(&self, primary: ServerId, other: &Member) -> bool {
-        !self.world.is_down(other) && self.world.picture.works(primary, other.server)
+        self.takes_part(other) && self.world.picture.works(primary, other.server)
     }
 
     /// Whether `other` is sound, but in a part of the cluster that has no connection with that of `server`.
@@ -222,7 +233,9 @@ impl Connectivity<'_> {
                 && !self.is_cut_from_clients(survivor);
         self.world.liveness(survivor.server) == Liveness::Alive
             && dead.iter().all(|member| self.world.stays_down(member))
-            && (live.is_empty() || blocks_clients || self.live().any(blocks))
+            && (live.iter().all(|member| self.blocks_activation(member))
+                || blocks_clients
+                || self.live().any(blocks))
     }
 
     fn reach(&self, server: ServerId) -> Option<Reach> {

@@ -178,8 +178,13 @@ impl Round<'_> {
             Verdict::Wait => return Vec::new(),
             Verdict::Return(change) => return vec![*change],
         }
-        let connectivity =
-            Connectivity { world: self.world, members: &self.members, spares, record };
+        let connectivity = Connectivity {
+            world: self.world,
+            members: &self.members,
+            spares,
+            record,
+            is_stuck: stuck,
+        };
         if let Some(change) = connectivity.plan(questions) {
             return vec![change];
         }
