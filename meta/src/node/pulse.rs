@@ -8,6 +8,7 @@ use crate::{consensus::Consensus, reports::Fleet};
 pub(super) async fn run(consensus: &Consensus, fleet: &Fleet) {
     cpu::watch(|shortage| {
         consensus.peers.links.set_own_shortage(shortage);
+        consensus.peers.timing.set_shortage(shortage);
         let detector = &mut fleet.overview().detector;
         detector.heartbeats.pulse(shortage, consensus.now());
     })

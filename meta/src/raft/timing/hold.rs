@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use tidewater_proto::rpc::CpuShortage;
+
 /// The next message of the election follows one sync of a peer, which may queue behind a sync of that peer's log. Two
 /// of these three syncs remain after the jitter.
 const SYNCS: u32 = 3;
@@ -13,6 +15,16 @@ const SYNCS: u32 = 3;
 const BACKOFF: Duration = Duration::from_secs(1);
 /// Limits how long a fault that has ended can still delay an election.
 const HOLD_MAX: Duration = Duration::from_secs(10);
+
+/// How long a leader may be silent before this node starts an election. A node that lacks CPU time may only have failed to
+/// read the leader's messages, and would be a poor successor.
+pub(super) fn excused_silence(shortage: CpuShortage, lease: Duration) -> Duration {
+    match shortage {
+        CpuShortage::None => Duration::ZERO,
+        CpuShortage::Brief => HOLD_MAX.min(3 * lease),
+        CpuShortage::Lasting => HOLD_MAX,
+    }
+}
 
 /// Times are offsets on one monotonic clock.
 #[derive(Debug, Default)]

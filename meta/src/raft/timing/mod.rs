@@ -7,13 +7,17 @@ mod hold;
 use std::{sync::Mutex, time::Duration};
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use tidewater_proto::rpc::CpuShortage;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
 };
 use uuid::Uuid;
 
-use self::{commits::CommitTimer, hold::Hold};
+use self::{
+    commits::CommitTimer,
+    hold::{Hold, excused_silence},
+};
 use super::{Metrics, Raft};
 use crate::sync::lock;
 
@@ -22,7 +26,9 @@ pub(crate) struct Timing {
     started: Instant,
     hold: Mutex<Hold>,
     commits: Mutex<CommitTimer>,
-    voted: Notify,
+    shortage: Mutex<CpuShortage>,
+    /// Notified when a vote or a shortage changes the hold.
+    hold_changed: Notify,
 }
 
 impl Default for Timing {
@@ -31,7 +37,8 @@ impl Default for Timing {
             started: Instant::now(),
             hold: Mutex::default(),
             commits: Mutex::default(),
-            voted: Notify::new(),
+            shortage: Mutex::default(),
+            hold_changed: Notify::new(),
         }
     }
 }
@@ -44,13 +51,20 @@ impl Timing {
     /// Runs `save`, which stores and syncs a vote in `term`.
     pub(super) fn time_vote<T>(&self, term: u64, save: impl FnOnce() -> T) -> T {
         lock(&self.hold).begin_vote(term);
-        self.voted.notify_one();
+        self.hold_changed.notify_one();
         let began = Instant::now();
         let saved = save();
         let jitter = Uuid::new_v4().as_bytes()[0];
         lock(&self.hold).end_vote(began.elapsed(), jitter, self.now());
-        self.voted.notify_one();
+        self.hold_changed.notify_one();
         saved
+    }
+
+    /// Records whether this process lacks CPU time.
+    pub(crate) fn set_shortage(&self, shortage: CpuShortage) {
+        if std::mem::replace(&mut *lock(&self.shortage), shortage) != shortage {
+            self.hold_changed.notify_one();
+        }
     }
 
     /// Whether the election in which this node has voted may still succeed.
@@ -69,7 +83,9 @@ impl Timing {
         let mut metrics = raft.metrics();
         loop {
             self.observe(&metrics.borrow_watched(), lease);
-            let hold = lock(&self.hold).remaining(self.now());
+            let silence = silence(&metrics.borrow_watched());
+            let excused = excused_silence(*lock(&self.shortage), lease).saturating_sub(silence);
+            let hold = lock(&self.hold).remaining(self.now()).max(excused);
             if raft.runtime_config().is_elect_enabled() != hold.is_zero() {
                 raft.runtime_config().elect(hold.is_zero());
             }
@@ -77,7 +93,7 @@ impl Timing {
                 changed = metrics.changed() => if changed.is_err() {
                     return;
                 },
-                () = self.voted.notified() => {}
+                () = self.hold_changed.notified() => {}
                 () = sleep(hold), if !hold.is_zero() => {}
             }
         }
