@@ -251,7 +251,7 @@ impl TableStore {
                 self.table.assume_origin(set.origin);
             }
             (Origin::Empty, recorded) if recorded.is_clone() => {
-                self.table.assume_origin(Origin::Flattened)
+                self.table.assume_origin(Origin::Flattened);
             }
             _ => {}
         }

@@ -58,7 +58,7 @@ pub(crate) async fn run(
                 progress.set_part(done.borrow().iter().sum(), total_bytes);
             }
             Event::Retrying(cause) => {
-                log(&format!("warning: volume {volume:?}: {cause}; retrying"))
+                log(&format!("warning: volume {volume:?}: {cause}; retrying"));
             }
             Event::Damaged(ranges) => {
                 for range in ranges {
@@ -98,7 +98,7 @@ fn conclude(volume: &str, ended: Result<Ended, LiveError>) -> Result<Ended, Fail
     match ended {
         Ended::Finished => log(&format!("volume {volume:?} is fully restored")),
         Ended::Replaced => {
-            log(&format!("note: another job continues the restore of volume {volume:?}"))
+            log(&format!("note: another job continues the restore of volume {volume:?}"));
         }
         Ended::Paused => {
             let message = format!("the restore of volume {volume:?} was paused");

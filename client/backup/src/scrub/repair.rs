@@ -111,7 +111,7 @@ impl Repair<'_> {
                     None => {}
                     Some(None) => needs.extend([need(index.hash, None)]),
                     Some(Some(chunks)) => {
-                        needs.extend(chunks.iter().map(|(&at, &hash)| need(hash, Some(at))))
+                        needs.extend(chunks.iter().map(|(&at, &hash)| need(hash, Some(at))));
                     }
                 }
             }
