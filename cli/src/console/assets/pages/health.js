@@ -86,7 +86,8 @@ function pointers({ code, subject, label, message }) {
   if (OF_SNAPSHOT.test(code)) {
     return [link(subject, "volumes", subject.replace(/@[^@]*$/, "")), command("snapshot delete", [subject])];
   }
-  if (code === "BACKUP_DAMAGED") return [link(subject, "backups"), command("backup verify", [], { repo: "LOCATION" })];
+  if (code === "BACKUP_DAMAGED")
+    return [link(subject, "backups", ""), command("backup verify", [], { repo: "LOCATION" })];
   if (code === "BACKUP_OVERDUE")
     return [volumeLink(subject), command("backup create", [subject], { repo: "LOCATION" })];
   if (code.startsWith("STANDBY_")) return [volumeLink(subject), command("standby list")];
