@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// Time between prunes [default: 1h, or --every if that is longer]
     #[arg(long, value_name = "DURATION", requires = "rule", value_parser = interval)]
     prune_every: Option<Duration>,
-    /// Volumes or groups to work on at a time, not counting slow ones
+    /// Backups, standby updates and other tasks to run at a time, not counting slow ones
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     parallel: u8,
     #[command(flatten)]
