@@ -13,7 +13,11 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Parser;
-use tidewater_mount::Error;
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    process::{Pid, PidfdFlags, pidfd_open},
+};
+use tidewater_mount::{Error, Mount};
 use tidewater_proto::tls::DIR_VARIABLE;
 
 use crate::{failure::Code, helper, units::Span};
@@ -29,6 +33,7 @@ const CONFIG_BYTES_MAX: u64 = 64 << 10;
 const DEFAULT_WAIT: Duration = Duration::from_secs(80);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_mins(1);
+const EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// Mounts a Tidewater volume. Run by mount(8).
 #[derive(Parser)]
@@ -262,9 +267,7 @@ fn unmount(args: &UnmountArgs) -> anyhow::Result<u8> {
     let (ended, volume) = match mounted.filter(|mounted| mounted.directory.as_ref() == Some(&path))
     {
         Some(mounted) if args.force => (mounted.abort(UNMOUNT_TIMEOUT), mounted.volume),
-        Some(mounted) if !args.lazy => {
-            (mounted.end(helper::command, UNMOUNT_TIMEOUT), mounted.volume)
-        }
+        Some(mounted) if !args.lazy => (end_and_await_exit(&mounted), mounted.volume),
         _ => {
             let mut unmount = Command::new("umount");
             unmount.arg("--internal-only").args(args.lazy.then_some("--lazy"));
@@ -274,6 +277,19 @@ fn unmount(args: &UnmountArgs) -> anyhow::Result<u8> {
     let Err(error) = ended else { return Ok(0) };
     eprintln!("umount.tidewater: {}", error.explain("unmount", &volume));
     Ok(if matches!(error, Error::StillAttached) { 0 } else { FAILURE })
+}
+
+/// A server reports its result before it exits. At shutdown, systemd stops the server's scope as soon as this helper
+/// returns, and would kill the threads that are still exiting.
+fn end_and_await_exit(mounted: &Mount) -> Result<(), Error> {
+    let open = |pid: u32| pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok();
+    let processes = [mounted.server_pid, mounted.keeper_pid].map(|pid| pid.and_then(open));
+    mounted.end(helper::command, UNMOUNT_TIMEOUT)?;
+    for process in processes.iter().flatten() {
+        // The volume is closed, so a process that outlasts the timeout is no failure.
+        poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&EXIT_TIMEOUT)).ok();
+    }
+    Ok(())
 }
 
 fn exit_code(command: &mut Command) -> anyhow::Result<u8> {
