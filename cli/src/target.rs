@@ -45,7 +45,7 @@ pub(crate) fn choose(given: &[String], has_tls_flag: bool, caller: Option<Caller
 
 /// Whether this host is a server of the cluster at `endpoints`, and this user can read its configuration.
 pub(crate) fn is_own_cluster(endpoints: &[String]) -> bool {
-    HostDefaults::load()
+    HostDefaults::load_server()
         .is_some_and(|host| endpoints.iter().any(|endpoint| is_member(&host, endpoint)))
 }
 

@@ -34,6 +34,11 @@ impl HostDefaults {
         Self::of_server(&directory).or_else(|| Self::of_client(&directory))
     }
 
+    /// Like [`Self::load`], but returns `None` on a client.
+    pub fn load_server() -> Option<Self> {
+        Self::of_server(&config_directory(None).ok()?)
+    }
+
     /// Prefers an admin's certificate. A client of several clusters has no default, and neither has a machine that
     /// runs a meta node without TLS.
     fn of_client(directory: &Path) -> Option<Self> {
