@@ -186,11 +186,15 @@ impl NewDevice {
     pub fn add(mut self) -> Result<AddedDevice, Failure> {
         self.disk.print();
         self.disk.prepare(&mut self.record, &self.config, self.owner.as_ref())?;
+        let existing =
+            self.configured.find(&self.disk, &self.config)?.filter(|_| self.replaced.is_none());
+        if existing.is_none() {
+            // A disk that this server used earlier may have been unmounted during the first check.
+            self.disk.check_empty()?;
+        }
         if let Some((_, admission)) = Progress::of_server(&self.config) {
             self.disk.label(&admission.cluster)?;
         }
-        let existing =
-            self.configured.find(&self.disk, &self.config)?.filter(|_| self.replaced.is_none());
         let (name, tier) = match existing {
             Some(device) => (device.name.clone(), device.tier),
             None => (self.write_configuration()?, self.disk.tier),
