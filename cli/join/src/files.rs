@@ -4,7 +4,7 @@ use std::{
     fmt::Display,
     fs::{self, File},
     io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, fchown},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::Path,
     process::Command,
 };
@@ -63,13 +63,26 @@ pub(super) fn create_public(path: &Path) -> Result<(), Failure> {
 /// Creates a directory, or takes over an empty one, that only `owner` can access. A non-empty directory keeps its mode.
 pub(super) fn create_private(path: &Path, owner: Option<&Account>) -> Result<(), Failure> {
     create_public(path)?;
-    let restricted = fs::read_dir(path).and_then(|mut entries| {
-        if entries.next().is_none() {
-            fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
+    restrict(path, owner).map_err(|error| failed("prepare", path, error))
+}
+
+fn restrict(path: &Path, owner: Option<&Account>) -> io::Result<()> {
+    let directory = File::open(path)?;
+    let opened = directory.metadata()?;
+    // A data directory lies in a device's directory, where the owner could replace it with a link to root's files.
+    if let Some(owner) = owner.filter(|owner| owner.uid != opened.uid()) {
+        let entry = fs::symlink_metadata(path)?;
+        let is_same = (entry.dev(), entry.ino()) == (opened.dev(), opened.ino());
+        let is_trusted_link = entry.is_symlink() && entry.uid() != owner.uid;
+        if !is_same && !is_trusted_link {
+            let reason = format!("user {} has linked it to another user's directory", owner.name);
+            return Err(io::Error::other(reason));
         }
-        owner.map_or(Ok(()), |owner| chown(path, Some(owner.uid), Some(owner.gid)))
-    });
-    restricted.map_err(|error| failed("prepare", path, error))
+    }
+    if fs::read_dir(path)?.next().is_none() {
+        directory.set_permissions(fs::Permissions::from_mode(0o700))?;
+    }
+    owner.map_or(Ok(()), |owner| fchown(&directory, Some(owner.uid), Some(owner.gid)))
 }
 
 /// Replaces a file atomically and durably. Without an `owner`, an existing file keeps its owner.

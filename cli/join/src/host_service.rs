@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::lchown,
+    os::unix::fs::{MetadataExt as _, lchown},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -215,6 +215,17 @@ async fn is_accepted(cluster: &Cluster, credentials: Credentials) -> Result<bool
 
 /// Gives root's files in `directory` to `owner`. A failure is only a warning, because some shares have no owners.
 async fn hand_over_tree(directory: &Path, Account { uid, gid, .. }: &Account) {
+    // The owner of a parent could replace the directory with a link to any of root's files.
+    let is_owned = |path: &Path| path.metadata().is_ok_and(|found| found.uid() == *uid);
+    if directory.ancestors().skip(1).any(is_owned) {
+        if !is_owned(directory) {
+            eprintln!(
+                "warning: give {} to the user {SYSTEM_USER}, who must be able to write it",
+                directory.display()
+            );
+        }
+        return;
+    }
     let mut chown = tokio::process::Command::new("chown");
     // The final dot resolves a directory that is a link. Links inside it are not followed.
     chown.args(["-R", "-P", "--from=0", &format!("{uid}:{gid}")]).arg(directory.join("."));
