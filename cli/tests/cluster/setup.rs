@@ -272,9 +272,9 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
         "mkdir -p spare/tidewater used/tidewater; echo kept | tee used/tidewater/slots node1/srv/nvme0/file",
     );
     for (flags, code, reason) in [
-        ("--disk used", CONFLICT, "is not empty"),
+        ("--disk used:ssd", CONFLICT, "is not empty"),
         ("--disk missing", USAGE, "No such file"),
-        ("--disk spare --disk ./spare/tidewater/", USAGE, "twice"),
+        ("--disk spare:ssd --disk ./spare/tidewater/:ssd", USAGE, "twice"),
         ("--address 0.0.0.0", USAGE, "wildcard"),
     ] {
         hosts.assert_refused(&format!("{setup} {flags}"), code, reason);
@@ -305,7 +305,7 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     hosts.shell.await_code(&format!("grep -F 'cluster at {endpoint}' backups.log"), 0);
     assert!(!receives_ready(&systemd));
 
-    hosts.assert_refused(&format!("{setup} --disk spare"), CONFLICT, "other disks");
+    hosts.assert_refused(&format!("{setup} --disk spare:ssd"), CONFLICT, "other disks");
     hosts.assert_refused(&setup.replace(":SSD", ":hdd"), CONFLICT, "with the tier ssd");
     hosts.assert_refused(&format!("{setup} --address 127.0.0.2"), CONFLICT, endpoint);
     hosts.assert_refused(&setup.replace("--name node1", "--name x"), CONFLICT, "already named");
