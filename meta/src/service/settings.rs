@@ -11,7 +11,7 @@ use tidewater_proto::{
     rpc::{self, settings_server},
     tls::{Role, pki::Terms},
 };
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{access, certificates, limits, unary_service};
 use crate::{
@@ -54,11 +54,13 @@ async fn get_settings(
     let volumes = list_volumes(state);
     let entries = settings::all(state);
     let certificates = list_certificates(state, now_seconds)?;
+    let last_volume_id = state.last_volume_id();
     drop(view);
 
     let settings = entries.into_iter().map(encode).collect();
     let contents = rpc::SettingsContents { volumes, settings, certificates };
-    let fingerprint = xxh3_64(&contents.encode_to_vec());
+    // A volume that came and went since the last document may have a backup. Only a newer document shows that it was deleted.
+    let fingerprint = xxh3_64_with_seed(&contents.encode_to_vec(), last_volume_id);
     Ok(rpc::ClusterSettings {
         cluster,
         index,

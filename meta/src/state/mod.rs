@@ -321,6 +321,11 @@ impl ClusterState {
         self.header.cluster.get(&Single)
     }
 
+    /// The last volume id that was issued, or 0.
+    pub(crate) fn last_volume_id(&self) -> u64 {
+        self.header.counters.get(&Single).map_or(0, |counters| counters.volume)
+    }
+
     pub(crate) fn feature_level(&self) -> u32 {
         self.header.level.get(&Single).map_or(feature_level::BASE, |row| row.level)
     }

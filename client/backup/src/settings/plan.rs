@@ -139,13 +139,19 @@ impl Plan {
             own.sort_by_key(|backup| backup.order());
         }
 
+        let generation = of_cluster().map(|backup| backup.manifest.generation).max();
         let mut omitted = Vec::new();
         let mut names = BTreeSet::new();
         let mut planned = BTreeMap::new();
         for volume in existing(&backups, chosen, newest) {
             let rpc::ListedVolume { id, name, replicas, is_standby, is_grouped, .. } = volume;
-            let own = backups.remove(&id).unwrap_or_default();
+            let mut own = backups.remove(&id).unwrap_or_default();
             let latest = own.last().map(|backup| backup.id.clone());
+            // A cluster whose log went back may have given the id to another volume.
+            own.retain(|backup| {
+                Some(backup.manifest.generation) == generation
+                    || backup.manifest.source.volume == name
+            });
             let is_free = names.insert(name.clone());
             let why = match choose(&own, &members, damaged, is_grouped) {
                 _ if is_standby => Omission::Standby,

@@ -100,6 +100,17 @@ fn stale_list_gains_later_volumes_and_revives_no_deleted_one() {
 }
 
 #[test]
+fn volume_with_a_reused_id_does_not_get_the_earlier_volumes_data() {
+    let newest = document(90, &[(1, "kept"), (2, "successor"), (3, "other")]);
+    let mut after_rewind = backup(3, "other", 30, &[]);
+    after_rewind.manifest.generation += 1;
+    let backups = [backup(1, "kept", 40, &[]), backup(2, "forgotten", 41, &[]), after_rewind];
+    let plan = plan(&backups, &[], &newest, &newest);
+    assert_eq!(restored(&plan), ["kept=kept@40", "other=other@30"]);
+    assert_eq!(omitted(&plan), [("successor", Omission::NoBackup)]);
+}
+
+#[test]
 fn earlier_document_undoes_only_the_deletions_of_its_own_volumes() {
     let earlier = document(20, &[(1, "db")]);
     let newest = document(90, &[(3, "db"), (4, "kept")]);

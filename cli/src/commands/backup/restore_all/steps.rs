@@ -191,7 +191,7 @@ fn volume_step(
         }
         None if namesake.is_some() => {
             row.end(
-                State::Skipped,
+                State::Failed,
                 "another volume has this name; rename that one, and repeat the command",
             );
         }
