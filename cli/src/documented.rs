@@ -91,6 +91,7 @@ fn the_fields_of_every_command_are_pinned() {
         "agent-run",
         "backup-schedule",
         "redirector-run",
+        "chunkserver-check-disks",
         "chunkserver-run",
         "completion",
         "demo",
@@ -111,6 +112,8 @@ fn the_fields_of_every_command_are_pinned() {
     let mut commands = BTreeSet::new();
     leaves(&Args::command(), "", &mut commands);
     commands.retain(|name| !WITHOUT.contains(&&**name));
+    // This flag selects another document.
+    commands.insert("backup-restore-all".to_owned());
     assert_eq!(pinned, commands, "left: golden files, right: commands");
 }
 

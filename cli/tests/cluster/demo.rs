@@ -303,7 +303,7 @@ fn the_printed_commands_start_a_cluster_and_use_a_volume() {
     // This path needs quoting, and `PATH` resolves to another executable.
     shell.run(r#"mkdir "it's here"; cp "$(command -v tidewater)" "it's here""#);
     let commands = suggested_commands(&shell, r#""./it's here/tidewater""#);
-    let has_path = |command: &String| command.contains(r"/it'\''s here/tidewater' ");
+    let has_path = |command: &String| command.contains(r#"/it'"'"'s here/tidewater' "#);
     assert!(commands.iter().all(has_path), "{commands:?}");
 
     let nbd = shell.port();

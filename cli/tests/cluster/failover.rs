@@ -242,13 +242,15 @@ fn install_on(shell: &Shell, cluster: &Cluster, host: &str, command: &str) -> Ve
 }
 
 /// A repeated installation keeps a working certificate, and replaces a revoked one.
-fn check_reinstallation(shell: &Shell) {
+fn check_reinstallation(shell: &Shell, cluster: &Cluster) {
     let install =
         format!("{CONFIG_VARIABLE}=c tidewater program install pg --only redirector --timeout 1m");
     let certificate = "c/tls/pg/client-cert.pem";
     shell.run(&format!(
-        "{install}; cp {certificate} first.pem; {install}; cmp {certificate} first.pem"
+        "{install}; cp {certificate} first.pem; {install} -o json >installed.json; cmp {certificate} first.pem"
     ));
+    let printed = fs::read(cluster.directory().join("installed.json")).expect("written");
+    pin("failover", "program install", &serde_json::from_slice(&printed).expect("JSON"));
     shell.run("[ $(stat -c %a c/programs/pg.env) = 600 ] && ! grep AGENT c/programs/pg.env");
     shell.run("tidewater cert revoke --cert first.pem --yes --timeout 1m");
     shell.await_code(&format!("{install}; ! cmp -s {certificate} first.pem"), 0);
@@ -318,7 +320,7 @@ fn the_postgresql_guide_runs() {
         let text = relocated(&text);
         if text.contains(" volume resize ") {
             // These come first, because a start after the resize would have to place hundreds of segments.
-            check_reinstallation(&shell);
+            check_reinstallation(&shell, &cluster);
             check_maintenance(&shell, &cluster);
         }
         if text.contains(" program install ") {

@@ -147,6 +147,7 @@ fn a_bad_url_changes_nothing_and_a_failover_is_reported() {
     assert!(metric(&cluster, Daemon::Meta(0), &series) >= 1.0);
     assert_secret_is_kept(&cluster, &printed);
 
-    ok(&cluster, "webhook clear");
+    pin("webhooks", "webhook test", &ok(&cluster, "webhook test"));
+    pin("webhooks", "webhook clear", &ok(&cluster, "webhook clear"));
     assert_eq!(ok(&cluster, "webhook list")["items"][0], Value::Null);
 }

@@ -273,7 +273,7 @@ fn the_table_encoding_is_stable_and_rejects_garbage() {
     let rest = [(BLOCK + 8, 7), (3 * BLOCK + 20, 9), (3 * BLOCK + 32, 7)];
     assert_eq!(set, [&header[..], &rest[..]].concat());
     assert_eq!(Table::decode(&bytes), Some(table));
-    for (at, byte) in [(0, 0), (9, 2), (12, 3), (3 * BLOCK + 22, 1), (3 * BLOCK + 24, 7)] {
+    for (at, byte) in [(0, 0), (9, 2), (12, 4), (3 * BLOCK + 22, 1), (3 * BLOCK + 24, 7)] {
         let before = std::mem::replace(&mut bytes[at], byte);
         assert_eq!(Table::decode(&bytes), None, "byte {at}");
         bytes[at] = before;
