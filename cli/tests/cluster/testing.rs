@@ -12,8 +12,9 @@ use crate::{
     tool::{have, skip},
 };
 
-/// Pages outside the guides whose commands are run, here or in `readme.rs`.
-const RUN: [&str; 3] = ["README.md", "CONTRIBUTING.md", "docs/results.md"];
+/// Pages outside the guides whose commands are run, here, in `readme.rs` or in `scheduled_backups.rs`.
+const RUN: [&str; 4] =
+    ["README.md", "CONTRIBUTING.md", "docs/results.md", "docs/reference/backups.md"];
 
 /// Top-level package directories.
 fn packages() -> Vec<PathBuf> {
