@@ -121,7 +121,7 @@ impl Trace {
         self.size_chunks.max(VOLUME_CHUNKS.into())
     }
 
-    /// The time for which the first reads of `requests` wait for a restore that copies `hints` first.
+    /// Replays the start of `requests` during a restore that copies `hints` first. Returns the total time that reads wait.
     fn waiting(&self, requests: &[Request], hints: &[u32]) -> Duration {
         let mut is_copied = vec![false; self.volume_chunks() as usize];
         let hinted = hints.iter().map(|&chunk| self.stretched(chunk.into()));

@@ -51,7 +51,7 @@ pub struct Unit {
     pub name: String,
     /// The arguments of `tidewater` that run the process without systemd.
     pub arguments: Vec<String>,
-    /// Otherwise it runs as the package's user.
+    /// Whether the unit runs as root instead of the package's user.
     pub runs_as_root: bool,
 }
 

@@ -135,7 +135,8 @@ fn files_in_a_guests_logical_volumes_are_recovered_without_lvm() {
         ("root", &[(10, 3), (17, 9), (34, 8)]),
         ("home1", &[(13, 4)]),
     ] {
-        let (files, file_system) = (host.path(name), host.path(&format!("{name}.ext4")));
+        let files = host.path(name);
+        let file_system = host.path(&format!("{name}.ext4"));
         fs::create_dir(&files).expect("created");
         fs::write(format!("{files}/a"), contents(name)).expect("written");
         let size = format!("{}M", ranges.iter().map(|(_, len)| len).sum::<usize>());

@@ -29,7 +29,7 @@ pub struct LiveBackup<'a> {
     indexes: Indexes,
 }
 
-/// Omits the cached indexes.
+/// Prints only the backup's id, because the cached chunk indexes are large.
 impl std::fmt::Debug for LiveBackup<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LiveBackup").field("backup", &self.backup.id).finish_non_exhaustive()

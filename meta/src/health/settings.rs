@@ -116,7 +116,7 @@ impl SettingsCopies {
         for (&location, &is_of_policy) in destinations {
             let new = || Repository { expected_at: now, ..Repository::default() };
             let repository = self.repositories.entry(location.to_owned()).or_insert_with(new);
-            // A tenant's own schedule need not see the settings if another repository has them.
+            // A repository that no policy uses may be a tenant's, and so needs the settings only if no other repository has them.
             if let Some(problem) = repository.problem(now).filter(|_| is_of_policy || !has_any) {
                 let message = format!("the repository may lack the cluster's settings: {problem}");
                 problems.push((location.to_owned(), message));

@@ -84,7 +84,7 @@ impl BlockDevice {
         Ok(Self { stack })
     }
 
-    /// The device of a file system's `st_dev`. ZFS and btrfs have none.
+    /// Finds the block device with this `st_dev` number. Returns `None` for ZFS and btrfs, whose numbers are anonymous.
     pub(super) fn with_number(number: u64) -> Option<Self> {
         let link = fs::read_link(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
         Self::at(&Path::new("/dev").join(link.ok()?.file_name()?)).ok()

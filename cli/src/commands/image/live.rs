@@ -47,7 +47,7 @@ impl LiveArgs {
         data_bytes: u64,
     ) -> Result<RawImage, Failure> {
         let Source::File { file, .. } = input.source else { return Err(not_raw(path)) };
-        // The descriptor of standard input does not hold a device exclusively.
+        // A live import must open a device exclusively, but the shell has already opened standard input without `O_EXCL`.
         if path == Path::new(STDIN) {
             return Err(not_raw(path));
         }

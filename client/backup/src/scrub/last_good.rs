@@ -7,7 +7,7 @@ use blake3::Hash;
 use super::damage::{self, Damaged};
 use crate::{Backup, Catalog, Error, Repository, Watcher, format::Index, group::Members};
 
-/// Limits the downloads of one prune, during which no backup can start.
+/// The most chunks that one prune reads. The limit keeps a prune short, because no backup can start while it runs.
 const READS_MAX: usize = 256;
 
 /// Reads the chunks in which the successor of a `removed` backup differs from it, and returns the damaged ones. Only those

@@ -21,7 +21,7 @@ const PAUSE_FACTOR: u32 = 30;
 /// What the backup service knows about its repository's document.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
-    /// The fingerprint of the newest document, and when the repository was last seen to have it.
+    /// The fingerprint of the newest settings document, and the time at which that document was last stored or verified.
     stored: Option<(u64, Instant)>,
     has_logged_denial: bool,
 }

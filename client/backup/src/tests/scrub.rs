@@ -61,7 +61,7 @@ impl Fixture {
         self.repository.integrity(std::slice::from_ref(backup)).await.unwrap()[0]
     }
 
-    /// Backs up one member of a group of the volumes 1 and 2.
+    /// Backs up `volume_id` as a member of the group that consists of volumes 1 and 2.
     async fn member(&self, volume_id: u64, snapshot_id: u64, seed: u64) -> Backup {
         let group = BTreeMap::from([(1, "a".to_owned()), (2, "b".to_owned())]);
         let source = Source { volume_id, snapshot_id, group, ..Source::default() };
@@ -262,7 +262,9 @@ proptest! {
     fn runs_at_most_a_day_apart_read_each_shard_within_30_days_and_once_per_cycle(
         shard: u8, start_ms in 0..1_u64 << 42, steps_ms in prop::collection::vec(1..=DAY_MS, 300),
     ) {
-        let (mut time_ms, mut checked_ms, mut reads) = (start_ms, start_ms, 0);
+        let mut time_ms = start_ms;
+        let mut checked_ms = start_ms;
+        let mut reads = 0;
         for step_ms in steps_ms {
             time_ms += step_ms;
             prop_assert!(time_ms - checked_ms < 30 * DAY_MS);

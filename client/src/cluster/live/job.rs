@@ -218,7 +218,7 @@ impl<'a, S: Source> Job<'a, S> {
         change(&mut self.status.borrow_mut().queue)
     }
 
-    /// Announces the damage at the end of a pass, unless it is unchanged. Returns whether there is any.
+    /// Reports the damaged ranges if they have changed since the previous pass. Returns whether any range is damaged.
     fn publish_damage(&self) -> bool {
         let size_bytes = self.described.size_bytes;
         let bytes = |chunks: Range<u64>| {

@@ -55,7 +55,7 @@ pub(crate) fn check(
     )))
 }
 
-/// How many snapshots count toward a volume's limit, and how many of them are scheduled.
+/// Returns the number of snapshots that count toward the volume's limit, and the number of scheduled snapshots among them.
 fn usage(state: &ClusterState, volume: VolumeId) -> (usize, u64) {
     let counted = state.snapshots.of(volume).filter(|(_, row)| row.owner.is_empty());
     counted

@@ -9,7 +9,7 @@ use crate::state::{
 };
 
 const REPOSITORIES_MAX: usize = 256;
-/// Volumes with damaged backups that are recorded for one repository.
+/// The most volumes with damaged backups that the state records for one repository.
 pub(crate) const DAMAGED_VOLUMES_MAX: usize = 64;
 
 /// Whether the reporter may state or clear the damage of `volume`. An unreadable manifest names no volume.

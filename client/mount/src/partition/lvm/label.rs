@@ -85,8 +85,11 @@ async fn read_area(
         return Ok(None);
     }
     let mut fields = &header[32..];
-    let (area_bytes, offset, len) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
-    let (expected, flags) = (fields.get_u32_le(), fields.get_u32_le());
+    let area_bytes = fields.get_u64_le();
+    let offset = fields.get_u64_le();
+    let len = fields.get_u64_le();
+    let expected = fields.get_u32_le();
+    let flags = fields.get_u32_le();
     if flags & AREA_IGNORED != 0 || len > TEXT_BYTES_MAX {
         return Ok(None);
     }
