@@ -8,6 +8,7 @@ new_cluster() {
   on "${1}1" create_cluster
   token=$(inside grep -o 'twjoin1_.*' /root/setup.out)
   for number in 2 3; do on "$1$number" join_cluster "$token"; done
+  step await tidewater health
 }
 
 # test_lost_cluster PACKAGES WORK_DIRECTORY
@@ -16,7 +17,7 @@ test_lost_cluster() {
   new_cluster old 10.0.2 "$1"
   on old1 follow_guide 'Creating the database'
   on old1 follow_guide 'Defining PostgreSQL'
-  on old2 follow_guide 'Starting PostgreSQL'
+  for host in old{1,2}; do on "$host" follow_guide 'Starting PostgreSQL'; done
   on old2 fill_database
   on old1 protect_cluster
   on old1 follow_recovery 'Checking what would come back'

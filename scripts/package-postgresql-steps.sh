@@ -29,7 +29,6 @@ follow_guide() {
   sed -n '/^\x60\{3\}toml$/,/^\x60\{3\}$/{//!p}' <<<"$section" >pg.toml
   sed -n 's/^[#$] //p' <<<"$section" >commands
   [ -s commands ]
-  await tidewater health
   while read -r command; do
     # initdb asks for the password twice.
     printf '%s\n' $PGPASSWORD{,} | setsid --wait bash -xec "$command" || await_standby "$command"

@@ -18,6 +18,7 @@ test_postgresql() {
   on db1 set_up_beside_firewalld
   token=$(inside grep -o 'twjoin1_.*' /root/setup.out)
   for host in db2 db3; do on $host join_plainly "$token"; done
+  step await tidewater health
 
   on db1 follow_guide 'Creating the database'
   on db1 follow_guide 'Defining PostgreSQL'

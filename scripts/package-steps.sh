@@ -124,17 +124,25 @@ restores_disk() {
   local name=restored-$SRANDOM
   tidewater backup restore prod/disk-01 $name --repo "$1" && matches_disk $name
 }
-# The command is killed once the volume exists, so that the unit has to serve the missing data.
+# The command cannot find the data and is killed, so the unit has to copy it.
 resumes_disk() {
-  local name=live-$SRANDOM command
-  echo "TIDEWATER_BACKUP_REPO=$1" >"$etc/restore.env"
-  tidewater backup restore --live prod/disk-01 $name --repo "$1" &
+  local name=live-$SRANDOM repository unit command
+  repository=/mnt/$name
+  unit=tidewater-restore@$(systemd-escape $name)
+  tidewater backup create prod/disk-01 --repo "$repository"
+  mv "$repository/objects" hidden-objects
+  mkdir "$repository/objects"
+  printf '%s\n' "TIDEWATER_BACKUP_REPO=$repository" TIDEWATER_TLS_DIR=/root/admin >$etc/restore.env
+  # The wrapper function would run in a subshell, which the signal would kill instead.
+  env TIDEWATER_TLS_DIR=/root/admin tidewater backup restore --live prod/disk-01 $name --repo "$repository" &
   command=$!
   await tidewater volume show $name
-  kill -KILL $command || true
-  systemctl start "tidewater-restore@$name"
-  await prints ^inactive systemctl show -P ActiveState "tidewater-restore@$name"
+  kill -KILL $command
+  mv -T hidden-objects "$repository/objects"
+  systemctl start "$unit"
   matches_disk $name
+  await prints 'is fully restored' journalctl --unit="$unit"
+  await prints ^inactive systemctl show -P ActiveState "$unit"
 }
 backups() { tidewater backup list --repo /mnt/timer -o name; }
 has_only_new_backup() { backups >backups.new && [ "$(wc -l <backups.new)" = 1 ] && ! grep -Ff backups.new backups.old; }
@@ -165,10 +173,7 @@ check_units() {
       *:tidewater-agent@.service) await prints 'active +node1' tidewater program show web ;;
       *:tidewater-redirector@.service) await prints hello get 80/ ;;
       *:tidewater-backup-schedule.service) await restores_disk /mnt/schedule ;;
-      *:tidewater-restore@.service)
-        await restores_disk /mnt/schedule
-        resumes_disk /mnt/schedule
-        ;;
+      *:tidewater-restore@.service) resumes_disk ;;
       *:tidewater-backup@.timer)
         systemctl is-active "tidewater-backup@$instance.timer"
         await prints ^inactive systemctl show -P ActiveState "tidewater-backup@$instance"
