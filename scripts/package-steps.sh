@@ -49,9 +49,12 @@ write_file() {
 set_up() {
   apt-get install -y /shared/"$1"/*.deb
   not pgrep -a tidewater
+  useradd --system --groups tidewater-nbd qemu
   mkdir expected /srv/db
   local options=_netdev,nofail,noatime,format
   if [ "$layout" = single ]; then
+    install -D -m 0644 /dev/stdin /etc/systemd/system/tidewater.service.d/override.conf \
+      <<<$'[Service]\nEnvironment=TIDEWATER_NBD_GROUP=tidewater-nbd'
     systemctl enable --now tidewater
   else
     set_up_servers
@@ -117,7 +120,7 @@ END
 }
 
 # The gateway's clients need only its group.
-nbd_copy() { setpriv --reuid nobody --regid tidewater-nbd --clear-groups nbdcopy "$@"; }
+nbd_copy() { setpriv --reuid qemu --regid qemu --init-groups nbdcopy "$@"; }
 matches_disk() { nbd_copy "$(uri "$1")" - | cmp - disk.raw; }
 write_disk() { nbd_copy --flush - "$(uri prod/disk-01)" <disk.raw; }
 restores_disk() {
@@ -143,6 +146,23 @@ resumes_disk() {
   matches_disk $name
   await prints 'is fully restored' journalctl --unit="$unit"
   await prints ^inactive systemctl show -P ActiveState "$unit"
+}
+# Takes a new target through the unit's whole life. The portal refuses an empty login with the opcode 0x23, "#".
+serves_iscsi() {
+  [ -e $etc/tls/iscsi ] || issue iscsi --role program --iscsi-target '*' --volume 'san/*'
+  echo 'ISCSI_OPTIONS="--listen 127.0.0.1"' >>$etc/iscsi.env
+  local name=t$SRANDOM
+  create_volume san/$name 1MiB
+  tidewater iscsi create $name san/$name
+  systemctl start tidewater-iscsi
+  await prints 'phase +serving' tidewater iscsi show $name
+  tidewater iscsi allow $name iqn.2000-01.test:package
+  exec 3<>/dev/tcp/127.0.0.1/3260
+  { printf '\x43\x81' && head -c 46 /dev/zero; } >&3
+  [ "$(timeout 60 head -c 1 <&3)" = '#' ]
+  exec 3<&-
+  systemctl stop tidewater-iscsi
+  tidewater iscsi delete $name --yes
 }
 backups() { tidewater backup list --repo /mnt/timer -o name; }
 has_only_new_backup() { backups >backups.new && [ "$(wc -l <backups.new)" = 1 ] && ! grep -Ff backups.new backups.old; }
@@ -172,6 +192,7 @@ check_units() {
       *:tidewater-console.service) await prints prod/db-01 get 7480/api/volumes ;;
       *:tidewater-agent@.service) await prints 'active +node1' tidewater program show web ;;
       *:tidewater-redirector@.service) await prints hello get 80/ ;;
+      *:tidewater-iscsi.service) serves_iscsi ;;
       *:tidewater-backup-schedule.service) await restores_disk /mnt/schedule ;;
       *:tidewater-restore@.service) resumes_disk ;;
       *:tidewater-backup@.timer)
@@ -246,6 +267,7 @@ check_reboot() {
   cmp manual.raw /srv/manual/file
   tidewater volume unmount /srv/manual
   await matches_disk prod/disk-01
+  not runuser -u nobody -- nbdinfo --size "$(uri prod/disk-01)"
 }
 
 upgrade() {
