@@ -21,8 +21,8 @@ disk() { readlink -f "/dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_$1"; }
 serves() { tidewater volume export "$1" - | cmp - image; }
 # shows PATTERN COMMAND...: `health` fails if it has findings.
 shows() { { tidewater "${@:2}" || true; } | grep -E "$1"; }
-# refuses REASON DISK
-refuses() { ! tidewater device add "$2" &>refusal && grep "$1" refusal; }
+# refuses REASON ARGUMENT...
+refuses() { ! tidewater device add "${@:2}" &>refusal && cat refusal && grep -q -- "$1" refusal; }
 
 set_up() {
   tidewater setup --address 127.0.0.1 --disk "$(disk first)" --disk "$(disk second)"
@@ -52,13 +52,20 @@ replace_missing() {
   mount_point=$(sed -n 's|^path = "\(.*\)/tidewater"$|\1|p' /etc/tidewater/chunkserver.toml | tail -n 1)
   [ -z "$(ls -A "$mount_point")" ]
 
+  refuses '--replace d1' "$(disk spare)"
   dmsetup create holder --table "0 2048 linear $(disk spare) 0"
-  refuses 'part of /dev/dm-' "$(disk spare)"
+  refuses 'part of /dev/dm-' "$(disk spare)" --replace d1 --yes
   dmsetup remove --retry holder
   tidewater device add "$(disk spare)" --replace d1 --yes
   systemctl restart tidewater-chunkserver
   await serves v
   tidewater device list | grep -w d2
+
+  # Purging the package keeps the file systems and their data.
+  dpkg --purge tidewater
+  mount_point=$(findmnt -n -o TARGET "$(disk first)")
+  systemctl is-enabled "$(systemd-escape --path --suffix=mount "$mount_point")"
+  [ -d "$mount_point/tidewater/chunkserver/journal" ]
 }
 
 "$step"
