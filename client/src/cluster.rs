@@ -10,14 +10,20 @@ pub(crate) mod error;
 mod failover;
 mod flatten;
 mod force;
+mod groups;
 pub(crate) mod handover;
 mod health;
 mod hosts;
 mod import;
+pub(crate) mod info;
 mod jobs;
 mod join;
+#[cfg(feature = "encryption")]
 mod keys;
+pub(crate) mod labels;
 mod layout;
+pub(crate) mod limits;
+pub(crate) mod listing;
 pub mod live;
 mod logins;
 mod maintenance;
@@ -44,7 +50,7 @@ mod volumes;
 use std::{env, fmt, sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    meta_client::{CallTimeouts, MetaClient, MetaError},
+    meta_client::{CallTimeouts, MetaClient, MetaCode, MetaError},
     rpc,
     tls::{Choice, Credentials, Subscriber},
 };
@@ -66,6 +72,9 @@ const TRIES: u32 = 4;
 /// Calls follow the metadata leader and retry transient failures until the [timeout](ClusterBuilder::timeout)
 /// expires. Clones share their connections, which are bound to the tokio runtime that first uses them. See
 /// the [crate documentation](crate) for an example.
+///
+/// Every call fails if the leader does not answer in time. [`Error::outcome`](crate::Error::outcome) reports whether
+/// it may have taken effect.
 #[derive(Clone)]
 pub struct Cluster {
     endpoints: Vec<String>,
@@ -74,6 +83,15 @@ pub struct Cluster {
     timeouts: CallTimeouts,
     /// Each expiring attachment subscribes until it has been released.
     releases: watch::Sender<()>,
+}
+
+/// Fails in the child of a `fork`, where a call would wait forever for the parent's threads.
+pub(crate) fn check_process() -> Result<(), MetaError> {
+    if crate::is_forked() {
+        let message = "this process was forked after it had used the library; fork before connecting, or call exec";
+        return Err(MetaError::new(MetaCode::Invalid, message));
+    }
+    Ok(())
 }
 
 /// Configures a [`Cluster`]. Created by [`Cluster::builder`].
@@ -90,6 +108,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn endpoints<S: Into<String>>(self, endpoints: impl IntoIterator<Item = S>) -> Self {
         Self { endpoints: endpoints.into_iter().map(Into::into).collect(), ..self }
+    }
+
+    /// Takes the comma-separated addresses in `TIDEWATER_ENDPOINT`, or `127.0.0.1:7400`, as the `tidewater` command does.
+    #[must_use]
+    pub fn endpoints_from_env(self) -> Self {
+        let endpoints = env::var_os("TIDEWATER_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
+        self.endpoints(endpoints.to_string_lossy().split(',').map(str::trim))
     }
 
     /// Sets the timeout for each call, including retries and redirects. The default is 10 seconds.
@@ -142,6 +167,8 @@ impl ClusterBuilder {
     ///
     /// Returns [`Invalid`](crate::MetaCode::Invalid) if there are no endpoints or one is malformed.
     pub fn build(self) -> Result<Cluster, MetaError> {
+        check_process()?;
+        crate::fork::watch();
         let Self { endpoints, timeout, tls, is_single_node } = self;
         let client = || {
             if is_single_node {
@@ -157,17 +184,13 @@ impl ClusterBuilder {
     }
 }
 
-/// Adds methods to [`Cluster`] for one of the gRPC services other than `Meta`.
+/// Adds methods to [`Cluster`] for one of the gRPC services other than `Meta`. Only Tidewater's own commands use them.
 macro_rules! service_calls {
     ($module:ident::$client:ident: $($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident;)*) => {
+        #[doc(hidden)]
         impl $crate::Cluster {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                ///
-                /// Fails if the leader rejects the request or does not answer in time. An unanswered request
-                /// may still have taken effect.
                 pub async fn $name(
                     &self,
                     request: $crate::rpc::$request,
@@ -188,14 +211,10 @@ use service_calls;
 
 macro_rules! calls {
     ($how:ident: $($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident;)*) => {
+        #[doc(hidden)]
         impl Cluster {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                ///
-                /// Fails if the leader rejects the request or does not answer in time. An unanswered request
-                /// may still have taken effect.
                 pub async fn $name(&self, request: rpc::$request) -> Result<rpc::$reply, MetaError> {
                     self.meta
                         .$how(self.timeouts, |mut meta| {
@@ -225,8 +244,6 @@ calls! {
     list_servers(Empty) -> ListServersReply;
     /// Cordons, drains or uncordons a chunkserver.
     set_server(SetServerRequest) -> Empty;
-    /// Lists either the live volumes or those in the trash.
-    list_volumes(ListVolumesRequest) -> ListVolumesReply;
     /// Returns a volume and its attachments.
     get_volume(GetVolumeRequest) -> Volume;
     /// Registers a program or instances of it.
@@ -309,17 +326,14 @@ impl Cluster {
         Self::builder().endpoints(endpoints).connect().await
     }
 
-    /// Connects to the comma-separated addresses in `TIDEWATER_ENDPOINT`, or to `127.0.0.1:7400`, as the `tidewater`
-    /// command does. Like every handle, it uses the certificate in `TIDEWATER_TLS_DIR` by default.
+    /// Connects to the [addresses in `TIDEWATER_ENDPOINT`](ClusterBuilder::endpoints_from_env). Like every handle, it
+    /// uses the certificate in `TIDEWATER_TLS_DIR` by default.
     ///
     /// # Errors
     ///
     /// As for [`connect`](Self::connect).
     pub async fn from_env() -> Result<Self, MetaError> {
-        let endpoints = env::var_os("TIDEWATER_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
-        let endpoints = endpoints.to_string_lossy().into_owned();
-        let builder = Self::builder().endpoints(endpoints.split(',').map(str::trim));
-        builder.connect().await
+        Self::builder().endpoints_from_env().connect().await
     }
 }
 

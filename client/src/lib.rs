@@ -11,9 +11,37 @@
 #![doc = include_str!("../examples/clone.rs")]
 //! ```
 //!
-//! [`Open::exclusive`] fails while another writer is attached. Unless it is [expiring](Open::expiring), an attachment
-//! outlasts a process that exits without closing the volume, so that a pause never costs a service its disk. Such a
-//! service reopens the volume with [`Open::program`] and [`Open::take_over_own`].
+//! [`Open::exclusive`] fails while another writer is attached, even in the same process. If a program exits without
+//! closing its volume, its next run [gets the volume back](Open#after-a-crash).
+//!
+//! # Find and manage volumes
+//!
+//! A volume's [labels](VolumeRef::set_labels) record what it belongs to, and listings filter by them, so an orchestrator
+//! needs no database of its own:
+//!
+//! ```no_run
+//! use tidewater_client::{Cluster, CreateOptions, LimitChanges, VolumeFilter};
+//! # async fn example(cluster: Cluster) -> Result<(), tidewater_client::Error> {
+//! let options = CreateOptions::default().label("tenant", "acme");
+//! cluster.volume("vm-17/root").create_with(20 << 30, options).await?;
+//!
+//! for info in cluster.volumes_matching(&VolumeFilter::default().label("tenant", "acme")).await? {
+//!     println!("{}: {} bytes, {} attachments", info.name, info.size_bytes, info.attachments.len());
+//!     cluster.volume(info.name).set_limits(LimitChanges::default().iops(5_000)).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | task | methods |
+//! | --- | --- |
+//! | list | [`Cluster::volumes`], [`volumes_matching`](Cluster::volumes_matching), [`volume_page`](Cluster::volume_page) |
+//! | create and inspect | [`VolumeRef::create`], [`create_with`](VolumeRef::create_with), [`info`](VolumeRef::info) |
+//! | change | [`resize`](VolumeRef::resize), [`rename`](VolumeRef::rename), [`set_limits`](VolumeRef::set_limits), [`set_labels`](VolumeRef::set_labels), [`delete`](VolumeRef::delete) |
+//! | snapshots | [`snapshot`](VolumeRef::snapshot), [`snapshots`](VolumeRef::snapshots), [`changed_ranges`](VolumeRef::changed_ranges), [`roll_back`](VolumeRef::roll_back), [`delete_snapshot`](VolumeRef::delete_snapshot) |
+//! | clones | [`clone_to`](VolumeRef::clone_to), [`clone_with`](VolumeRef::clone_with), [`flatten`](VolumeRef::flatten) |
+//! | several volumes at one instant | [`Cluster::snapshot_group`], [`VolumeRef::group`], [`clone_group`](VolumeRef::clone_group), [`roll_back_group`](VolumeRef::roll_back_group) |
+//! | follow a resize | [`Volume::resized`] |
 //!
 //! # Use a volume like a file
 //!
@@ -39,8 +67,8 @@
 //! # Handle errors
 //!
 //! The handles' errors convert into [`Error`]. For a refusal, match its [`code`](Error::code) or
-//! [`reason`](Error::reason), as `examples/hello.rs` does. A failed write may still take effect, so check its
-//! [`Outcome`]:
+//! [`reason`](Error::reason), as `examples/hello.rs` does. A failed request or write may still take effect, so check
+//! its [`outcome`](Error::outcome):
 //!
 //! ```
 //! use tidewater_client::{Kind, MemDevice, Outcome, blocking::Disk};
@@ -70,11 +98,12 @@
 //!
 //! # Features
 //!
-//! All are enabled by default.
+//! All are enabled by default. Without them, the crate still manages, reads and writes volumes, also over TLS.
 //!
-//! - `gateway`: the modules `gateway` and `nbd` serve any block device over NBD. It enables `profiling`.
+//! - `encryption`: [`keys`] opens and creates encrypted volumes.
+//! - `gateway`: the modules `gateway` and `nbd` serve any block device over NBD. It enables `encryption` and `profiling`.
 //! - `failover`: `agent` and `redirector` fail a program over and redirect its traffic.
-//! - `profiling`: `profile` reports a program's CPU, memory and network use.
+//! - `profiling`: `profile` reports a program's CPU, memory and network use, and [`OpSnapshot`] has latency histograms.
 
 // The gateway and the agent are the only users of some internals.
 #![cfg_attr(not(all(feature = "gateway", feature = "failover")), allow(dead_code, unused_imports))]
@@ -89,6 +118,7 @@
 // | `metrics` | the Prometheus text format |
 // | `changes` | the signal with which sessions wake idle gateways |
 // | `offload`, `socket` | I/O threads, and sockets that can be lent to them |
+// | `fork`, `event_loop` | the detection of a fork, and the threads that volumes share |
 // | `session` | one attachment, on one thread |
 // | `volume`, `cluster`, `blocking` | the handles that programs use |
 // | `profile` | a program's use of resources |
@@ -106,6 +136,8 @@ mod changes;
 mod cluster;
 pub mod device;
 mod error;
+mod event_loop;
+mod fork;
 #[cfg(feature = "gateway")]
 pub mod gateway;
 mod in_flight;
@@ -135,16 +167,21 @@ pub use cluster::{
     Cluster, ClusterBuilder,
     error::Error,
     handover::Handover,
-    live,
-    snapshot::{SnapshotError, SnapshotUsage},
-    standby::StandbyWriter,
-    volume_ref::{CreateOptions, VolumeRef},
+    info::{AttachmentInfo, SnapshotInfo, SnapshotName, SnapshotState, VolumeInfo},
+    labels::LabelChanges,
+    limits::{LimitChanges, Limits},
+    listing::{VolumeFilter, VolumePage},
+    snapshot::SnapshotError,
+    volume_ref::{CloneOptions, CreateOptions, VolumeRef},
 };
+#[doc(hidden)]
+pub use cluster::{live, snapshot::SnapshotUsage, standby::StandbyWriter};
 pub use device::{
     BlockDevice, BlockDeviceExt, DeviceInfo, FaultyDevice, FileDevice, Io, IoDone,
     LocalBlockDevice, MemDevice, Run,
 };
 pub use error::{BlockError, Kind, Outcome, RetryHint};
+pub use fork::is_forked;
 pub use open::{Mode, Open};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
@@ -152,6 +189,7 @@ pub use session::simulation;
 pub use session::{CloseError, OpenError, Window};
 pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{
+    labels::Labels,
     meta_client::{MetaCode, MetaError},
     reason::Reason,
     record::Durability,

@@ -95,6 +95,7 @@ impl Cluster {
             size_bytes,
             replicas,
             durability: durability.into(),
+            ..Default::default()
         };
         self.block_on(self.control().create_volume(request))
     }
@@ -114,14 +115,13 @@ impl Cluster {
         }
     }
 
-    /// The placed segments of a volume; at most the server's page, 4,096.
+    /// The placed segments of a volume.
     ///
     /// # Errors
     ///
     /// [`MetaError`].
     pub fn segments(&self, volume: u64) -> Result<Vec<rpc::Segment>, MetaError> {
-        let request = rpc::ListSegmentsRequest { volume, first: 0, limit: 0, linearizable: true };
-        Ok(self.block_on(self.control().list_segments(request))?.segments)
+        self.block_on(self.control().placed_segments(volume))
     }
 
     /// Waits until every placed segment of the volume is fully replicated and has an active primary.

@@ -61,7 +61,7 @@ pub(crate) fn actor() -> String {
 
 /// Prints the placed segments of a volume.
 pub(crate) async fn list(context: &Context, volume: u64) -> Result<(), Failure> {
-    let segments = all(context, volume).await?;
+    let segments = context.cluster.placed_segments(volume).await?;
     // A record stays active while no server is left to take over. A program's certificate cannot list the servers.
     let servers = node::list(context).await.unwrap_or_default();
     let down: BTreeSet<_> =
@@ -73,19 +73,6 @@ pub(crate) async fn list(context: &Context, volume: u64) -> Result<(), Failure> 
         SegmentView { active: view.active && awaited.is_none(), ..view }
     };
     context.output.list(&segments.iter().map(view).collect::<Vec<_>>())
-}
-
-/// Every placed segment of a volume, page by page.
-pub(crate) async fn all(context: &Context, volume: u64) -> Result<Vec<rpc::Segment>, Failure> {
-    let mut segments: Vec<rpc::Segment> = Vec::new();
-    let mut first = 0;
-    loop {
-        let request = rpc::ListSegmentsRequest { volume, first, limit: 0, linearizable: true };
-        let page = context.cluster.list_segments(request).await?.segments;
-        let Some(last) = page.last() else { return Ok(segments) };
-        first = last.index + 1;
-        segments.extend(page);
-    }
 }
 
 #[derive(Serialize)]

@@ -11,7 +11,7 @@
 mod service;
 
 use tidewater_client::{
-    Cluster, MetaCode,
+    Cluster, CreateOptions, MetaCode,
     agent::AgentConfig,
     redirector::{Redirector, RedirectorConfig},
     rpc,
@@ -26,11 +26,9 @@ async fn main() -> anyhow::Result<()> {
         anyhow::bail!("usage: workers META_ADDRESS INSTANCE LISTEN_ADDRESS");
     };
     let cluster = Cluster::connect([endpoint]).await?;
-    let name = NAME.to_owned();
-    let volume =
-        rpc::CreateVolumeRequest { name, size_bytes: 1 << 20, replicas: 3, ..Default::default() };
-    match cluster.create_volume(volume).await {
-        Err(error) if error.code != MetaCode::Exists => return Err(error.into()),
+    let options = CreateOptions::default().replicas(3);
+    match cluster.volume(NAME).create_with(1 << 20, options).await {
+        Err(error) if error.code() != Some(MetaCode::Exists) => return Err(error.into()),
         _ => {}
     }
     let spec = rpc::ProgramSpec {

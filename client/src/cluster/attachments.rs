@@ -30,6 +30,7 @@ impl Cluster {
     /// # Errors
     ///
     /// As for `create_snapshot`.
+    #[doc(hidden)]
     pub async fn create_temporary_snapshot(
         &self,
         request: rpc::CreateSnapshotRequest,

@@ -31,14 +31,10 @@ async fn inherited_chunks(
     Ok(rpc::SegmentGrowth { index, chunks })
 }
 
+#[doc(hidden)]
 impl Cluster {
-    /// Copies all inherited data into a clone and removes its link to the parent snapshot. The clone may stay in
-    /// use. `progress` receives the bytes of the volume processed so far and the total.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the volume is not a clone or has snapshots, a segment is unavailable, space is short, or the job is
-    /// cancelled. The volume then remains a clone, and the call can be repeated.
+    /// Implements [`VolumeRef::flatten`](crate::VolumeRef::flatten). `progress` receives the bytes of the volume processed
+    /// so far and the total.
     pub async fn flatten_volume(
         &self,
         volume: &str,

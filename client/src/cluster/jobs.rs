@@ -103,6 +103,7 @@ impl<'a> Reporter<'a> {
     }
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Ends a job and leaves its volume usable. `id` comes from [`list_jobs`](Self::list_jobs).
     ///
@@ -182,14 +183,18 @@ mod tests {
         let builder = Cluster::builder().endpoints(["127.0.0.1:1"]);
         let cluster = builder.timeout(Duration::from_millis(10)).build().expect("valid");
         let task = tokio::spawn(async move {
+            let volume = cluster.volume("v");
             [
-                cluster.roll_back_volume("v", "s", |_, _| {}).await,
-                cluster.flatten_volume("v", |_, _| {}).await,
-                cluster.cancel_job("rollback-v1", |_, _| {}).await,
+                volume.roll_back("s").await,
+                volume.roll_back_group("s").await,
+                volume.clone_group("s", &[("v", "clone")]).await.map(drop),
+                volume.changed_ranges("s", None).await.map(drop),
+                volume.flatten().await,
+                cluster.cancel_job("rollback-v1", |_, _| {}).await.map_err(Into::into),
             ]
         });
         for result in task.await.expect("no panic") {
-            assert!(matches!(result, Err(SnapshotError::Meta(_))), "{result:?}");
+            assert!(matches!(result, Err(crate::Error::Meta(_))), "{result:?}");
         }
     }
 }

@@ -10,6 +10,7 @@ super::service_calls! {
     set_default_replicas(DefaultReplicas) -> Empty;
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// The number of replicas for new volumes that name none. Any meta node answers, so a change may take a moment to
     /// appear.

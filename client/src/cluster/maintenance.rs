@@ -9,6 +9,7 @@ super::service_calls! {
     set_meta_addresses(SetMetaAddressesRequest) -> SetMetaAddressesReply;
 }
 
+#[doc(hidden)]
 impl super::Cluster {
     /// Returns the contents of a backup file that includes every metadata change committed before the call.
     ///

@@ -19,6 +19,7 @@ super::service_calls! {
     expose_metrics(Empty) -> Empty;
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Has the leader send a test to a webhook. The reply says whether the receiver has accepted it.
     ///

@@ -22,6 +22,7 @@ super::service_calls! {
     record_policy_backup(RecordPolicyBackupRequest) -> Empty;
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Lists all volumes that `policy` covers. It covers none once another policy has taken its name.
     pub async fn policy_volumes(

@@ -160,65 +160,19 @@ fn check_covers(targets: &[rpc::Snapshot], job: &rpc::Job) -> Result<(), Snapsho
     })
 }
 
+#[doc(hidden)]
 impl Cluster {
-    /// Makes a volume's contents equal to one of its snapshots. Later snapshots are kept. `progress` receives the
-    /// bytes restored so far and the total.
+    /// Rolls volumes back to exactly these snapshots, as [`VolumeRef::roll_back`](crate::VolumeRef::roll_back) describes.
+    /// `progress` receives the bytes restored so far and the total.
     ///
-    /// The rollback first reserves its space and takes an undo snapshot, which it deletes at the end. If it then meets
-    /// corrupt data or runs out of space, it restores the earlier contents. After any other interruption, the volume
-    /// refuses attachments until this method or [`cancel_job`](Self::cancel_job) is called and succeeds.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the volume is attached, a segment is unavailable, data is corrupt, or space is short. The error is
-    /// [`SnapshotError::Unfinished`] if the volume is known to remain locked.
-    pub async fn roll_back_volume(
-        &self,
-        volume: &str,
-        snapshot: &str,
-        progress: impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        self.roll_back_to(&self.readable(volume, snapshot).await?, true, progress).await
-    }
-
-    /// Like [`roll_back_volume`](Self::roll_back_volume), without the undo snapshot. It needs less space and works if
-    /// the live volume is corrupt, but cannot be cancelled once it writes. It reads all the data before that.
+    /// All volumes are locked before any is written, and are unlocked in one step. Cancelling one job undoes them all.
+    /// Without an undo snapshot, a rollback needs less space and works if the live volume is corrupt, but cannot be
+    /// cancelled once it writes. It reads all the data before that.
     ///
     /// # Errors
     ///
-    /// As for [`roll_back_volume`](Self::roll_back_volume).
-    pub async fn roll_back_volume_without_undo(
-        &self,
-        volume: &str,
-        snapshot: &str,
-        progress: impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        self.roll_back_to(&self.readable(volume, snapshot).await?, false, progress).await
-    }
-
-    /// Rolls a volume back to exactly `target`, with or without an undo snapshot. Use it after a user has confirmed
-    /// the snapshot.
-    ///
-    /// # Errors
-    ///
-    /// As for [`roll_back_volume`](Self::roll_back_volume). Also fails if the name of the snapshot or of its volume
-    /// has passed to another.
-    pub async fn roll_back_to(
-        &self,
-        target: &rpc::Snapshot,
-        wants_undo: bool,
-        progress: impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        self.roll_back_together(std::slice::from_ref(target), wants_undo, progress).await
-    }
-
-    /// Like [`roll_back_to`](Self::roll_back_to), for the snapshots of several volumes, such as those of
-    /// [`list_snapshot_group`](Self::list_snapshot_group). All volumes are locked before any is written, and are unlocked
-    /// in one step, so no program ever sees only some of them rolled back. Cancelling one job undoes them all.
-    ///
-    /// # Errors
-    ///
-    /// As for [`roll_back_to`](Self::roll_back_to). Also fails if `targets` omit a volume of an unfinished rollback's group.
+    /// Also fails if the name of a snapshot or of its volume has passed to another, or if `targets` omit a volume of an
+    /// unfinished rollback's group.
     pub async fn roll_back_together(
         &self,
         targets: &[rpc::Snapshot],
@@ -250,8 +204,13 @@ impl Cluster {
                 if matches!(cause.kind, Kind::Corrupt | Kind::NoSpace)
                     && !job.undo_snapshot.is_empty() =>
             {
-                self.undo_rollback(&job, progress).await?;
-                Err(SnapshotError::NotRolledBack(cause))
+                match self.undo_rollback(&job, progress).await {
+                    Ok(()) => Err(SnapshotError::NotRolledBack(cause)),
+                    Err(refusal @ SnapshotError::Meta(_)) => {
+                        Err(SnapshotError::Unfinished(Box::new(refusal)))
+                    }
+                    failed => failed,
+                }
             }
             (error, Some(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
         }
@@ -433,7 +392,7 @@ impl Cluster {
             let chunks = growth(&changed, &stored, &unshared, is_coded);
             Ok::<_, BlockError>((changed, rpc::SegmentGrowth { index, chunks }))
         };
-        let segments = self.placed_segments(volume).await?;
+        let segments = self.placed_segments(volume.id()).await?;
         let mut planned = stream::iter(segments).map(of_segment).buffered(PARALLEL);
         let mut plan = RollbackPlan::default();
         while let Some((blocks, growth)) = planned.try_next().await? {

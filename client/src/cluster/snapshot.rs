@@ -166,6 +166,7 @@ async fn segment_usage(
     Ok(usage)
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Takes one crash-consistent snapshot of the named volumes, and returns it for each of them. Writes are held
     /// briefly meanwhile. The call outlasts its timeout for as long as the leader reports that it is still creating
@@ -213,12 +214,7 @@ impl Cluster {
         self.meta.call_service(timeouts, call).await.is_ok()
     }
 
-    /// Returns the byte ranges that may differ between the snapshot `from` and the snapshot `to`, or the live
-    /// volume if `to` is `None`. The ranges are ascending and consist of whole chunks, except at the volume's end.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a snapshot does not exist or is deleted meanwhile, or if a segment is unavailable.
+    /// Implements [`VolumeRef::changed_ranges`](crate::VolumeRef::changed_ranges), with the errors of a job.
     pub async fn snapshot_diff(
         &self,
         volume: &str,
@@ -239,7 +235,6 @@ impl Cluster {
     }
 
     /// Opens a snapshot of `volume` for reading, with that handle's key.
-    #[doc(hidden)]
     pub async fn open_snapshot_of(
         &self,
         volume: &Volume,
@@ -268,7 +263,7 @@ impl Cluster {
         let add_up = async {
             let snapshots = all.iter().map(|snapshot| (snapshot.clone(), 0)).collect();
             let mut usage = SnapshotUsage { snapshots, ..SnapshotUsage::default() };
-            let segments = self.placed_segments(opened).await?;
+            let segments = self.placed_segments(opened.id()).await?;
             let mut measured = stream::iter(segments).map(measure).buffer_unordered(PARALLEL);
             let bytes = |blocks: u32| u64::from(blocks) * BLOCK_BYTES;
             while let Some((members, segment)) = measured.try_next().await? {
@@ -308,11 +303,8 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn placed_segments(
-        &self,
-        volume: &Volume,
-    ) -> Result<Vec<rpc::Segment>, SnapshotError> {
-        let volume = volume.id();
+    /// Lists all placed segments of the volume that has this id.
+    pub async fn placed_segments(&self, volume: u64) -> Result<Vec<rpc::Segment>, MetaError> {
         let mut all: Vec<rpc::Segment> = Vec::new();
         loop {
             let first = all.last().map_or(0, |last| last.index + 1);
@@ -333,7 +325,7 @@ impl Cluster {
         of: Option<&rpc::Snapshot>,
         since: Option<&rpc::Snapshot>,
     ) -> Result<Vec<Range<u64>>, SnapshotError> {
-        let segments = self.placed_segments(volume).await?;
+        let segments = self.placed_segments(volume.id()).await?;
         let maps = stream::iter(segments).map(|s| marked_chunks(volume, s.index, of, since));
         let mut maps = maps.buffered(PARALLEL);
         let mut chunks = Vec::new();

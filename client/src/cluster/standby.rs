@@ -110,6 +110,7 @@ impl StandbyWriter {
     }
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Creates an empty standby, or grows an existing standby of the same source.
     ///

@@ -20,10 +20,10 @@ use crate::{BlockDevice as _, Volume};
 /// The longest time by which unresponsive servers delay a backup.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+#[doc(hidden)]
 impl Cluster {
     /// Returns the numbers of the most visited 1 MiB chunks of the volume that `volume` is a handle or a snapshot of,
     /// most visited first. The list is advisory: after an error, it covers the segments that have answered.
-    #[doc(hidden)]
     pub async fn most_visited_chunks(&self, volume: &Volume) -> Vec<u32> {
         let mut visited = Vec::new();
         match timeout(TIMEOUT, self.collect_visits(volume, &mut visited)).await {
@@ -49,7 +49,7 @@ impl Cluster {
         let ask = |rpc::Segment { index, .. }| {
             volume.in_session(move |session| async move { session.visits(index).await })
         };
-        let segments = self.placed_segments(volume).await?;
+        let segments = self.placed_segments(volume.id()).await?;
         let mut answers = stream::iter(segments).map(ask).buffer_unordered(PARALLEL);
         while let Some(counts) = answers.try_next().await? {
             visited.extend(counts.into_iter().filter(|&(chunk, _)| u64::from(chunk) < size_chunks));

@@ -533,6 +533,7 @@ impl Retries<'_> {
         let is_rejected = HandshakeError::behind(&status).is_some();
         let mut error =
             previous.filter(|_| !is_rejected).unwrap_or_else(|| MetaError::from(&status));
+        error.follows_unanswered = self.unanswered;
         if self.unanswered && self.own.contains(&error.code) {
             error.code = MetaCode::Unknown;
         }
@@ -653,6 +654,22 @@ mod tests {
         assert_eq!(call_answered(vec![elsewhere, taken()]).await, MetaCode::Exists);
         assert_eq!(call_answered(vec![nobody, taken()]).await, MetaCode::Exists);
         assert_eq!(call_answered(vec![lost, taken()]).await, MetaCode::Unknown);
+    }
+
+    #[tokio::test]
+    async fn any_refusal_after_a_lost_reply_may_have_taken_effect() {
+        let meta = MetaClient::new(&["a:1".to_owned()]).expect("an address");
+        let limit = Duration::from_secs(10);
+        for is_reply_lost in [false, true] {
+            let mut lost = is_reply_lost.then(|| Status::unavailable("connection reset"));
+            let call = meta.call_service(CallTimeouts { per_try: limit, total: limit }, |_| {
+                let answer = lost.take().unwrap_or_else(|| Status::not_found("no snapshot s"));
+                async move { Err::<Response<()>, _>(answer) }
+            });
+            let error = call.await.expect_err("refused");
+            assert_eq!(error.code, MetaCode::NotFound);
+            assert_eq!(error.may_have_taken_effect(), is_reply_lost);
+        }
     }
 
     #[tokio::test]

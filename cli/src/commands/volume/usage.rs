@@ -6,7 +6,7 @@ use tidewater_proto::rpc;
 
 use super::get;
 use crate::{
-    commands::{Context, erasure, segment},
+    commands::{Context, erasure},
     failure::Failure,
     output::{Item, Sizes},
 };
@@ -19,7 +19,7 @@ pub(super) async fn show(context: &Context, name: &str) -> Result<(), Failure> {
 /// Sums the allocated chunks reported by the primaries. Attaches read-only, so other clients are unaffected.
 async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     let volume = get(context, &name).await?;
-    let segments = segment::all(context, volume.id).await?;
+    let segments = context.cluster.placed_segments(volume.id).await?;
     if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
         return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
     }

@@ -80,16 +80,24 @@ fn snapshot_names(cluster: &Cluster) -> Vec<Value> {
     listed["items"].as_array().unwrap().iter().map(|item| item["name"].clone()).collect()
 }
 
+/// Rolls "v" back to "s", and notifies `advanced` of its progress.
+fn roll_back<'a>(
+    control: &'a tidewater_client::Cluster,
+    has_undo: bool,
+    advanced: &'a Notify,
+) -> Running<'a> {
+    Box::pin(async move {
+        let request = rpc::SnapshotRequest { volume: "v".into(), name: "s".into() };
+        let target = control.get_snapshot(request).await?;
+        control.roll_back_together(&[target], has_undo, |_, _| advanced.notify_one()).await
+    })
+}
+
 /// Leaves a rollback of "v" to "s" half done, without its client.
 fn interrupt_rollback(cluster: &mut Cluster, has_undo: bool) {
     let control = cluster.control().clone();
     let advanced = Notify::new();
-    let progress = |_, _| advanced.notify_one();
-    let job: Running<'_> = if has_undo {
-        Box::pin(control.roll_back_volume("v", "s", progress))
-    } else {
-        Box::pin(control.roll_back_volume_without_undo("v", "s", progress))
-    };
+    let job = roll_back(&control, has_undo, &advanced);
     let job = halfway(cluster, &advanced, job);
     cluster.block_on(async { drop(job) });
     await_output(cluster, "job list", |list| list["items"][0]["state"] == "interrupted");
@@ -101,8 +109,7 @@ fn running_or_interrupted_rollback_is_undone_or_resumed() {
     let (old, new) = diverged(&cluster);
     let c = &cluster;
     let advanced = Notify::new();
-    let job = c.control().roll_back_volume("v", "s", |_, _| advanced.notify_one());
-    let job = halfway(c, &advanced, Box::pin(job));
+    let job = halfway(c, &advanced, roll_back(c.control(), true, &advanced));
     let listed = &pinned(c, "job list", "v")["items"][0];
     assert_eq!([&listed["id"], &listed["state"]], ["rollback-v1", "running"]);
     assert_eq!(listed["total"], LARGE);

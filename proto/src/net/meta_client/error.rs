@@ -19,6 +19,8 @@ pub struct MetaError {
     pub reason: Reason,
     /// Human-readable description.
     pub message: String,
+    /// Whether an earlier attempt of the call went unanswered.
+    pub(super) follows_unanswered: bool,
 }
 
 /// The category of a [`MetaError`].
@@ -50,7 +52,7 @@ pub enum MetaCode {
 impl MetaError {
     /// Creates an error that has no more specific reason than its code.
     pub fn new(code: MetaCode, message: impl Into<String>) -> Self {
-        Self { code, reason: Reason::Other, message: message.into() }
+        Self { code, reason: Reason::Other, message: message.into(), follows_unanswered: false }
     }
 
     /// Sets the reason.
@@ -59,9 +61,35 @@ impl MetaError {
         Self { reason, ..self }
     }
 
+    /// The most specific word for the cause: the [name](Reason::name) of the reason, or else one for the code.
+    pub fn reason_name(&self) -> &'static str {
+        match self.code {
+            _ if self.reason != Reason::Other => self.reason.name(),
+            MetaCode::NotFound => "not-found",
+            MetaCode::Exists => "exists",
+            MetaCode::Conflict => "conflict",
+            MetaCode::Invalid => "invalid",
+            MetaCode::NoRoom => "no-room",
+            MetaCode::Unreachable => "unreachable",
+            MetaCode::TimedOut => "timed-out",
+            MetaCode::Unknown => "unknown",
+            MetaCode::Unsupported => "unsupported",
+            MetaCode::Internal => "internal",
+        }
+    }
+
     /// Returns whether a retry may succeed without intervention.
     pub fn is_transient(&self) -> bool {
         matches!(self.code, MetaCode::Unreachable | MetaCode::TimedOut)
+    }
+
+    /// Returns whether the call may have taken effect, or may still do so. That includes a refusal of a retry, because
+    /// the cluster may have accepted the unanswered attempt before it.
+    pub fn may_have_taken_effect(&self) -> bool {
+        self.follows_unanswered
+            || self.is_transient()
+            || self.code == MetaCode::Unknown
+            || self.code == MetaCode::Internal && !self.is_denied()
     }
 
     /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
