@@ -27,7 +27,8 @@ pub enum Kind {
     Fenced,
     /// The operation exceeded the handle's [I/O timeout](crate::Open::io_timeout).
     TimedOut,
-    /// The queue is full. Returned only by [`Volume::try_submit`](crate::Volume::try_submit).
+    /// The queue is full. Returned only by [`Volume::try_submit`](crate::Volume::try_submit) and
+    /// [`Volume::submit_now`](crate::Volume::submit_now).
     Busy,
     /// A gateway's read-modify-write repeatedly conflicted with other writers of the block.
     Contended,
@@ -54,6 +55,8 @@ pub enum Kind {
     NoVolume,
     /// The handle was closed.
     Closed,
+    /// The process is the child of a `fork`; see [`is_forked`](crate::is_forked).
+    Forked,
     /// The file behind a `FileDevice` failed.
     File(io::ErrorKind),
     /// A [`FaultyDevice`](crate::FaultyDevice) injected the failure.
@@ -109,6 +112,7 @@ impl BlockError {
             | Kind::ReadOnly
             | Kind::Refused
             | Kind::NoVolume
+            | Kind::Forked
             | Kind::File(_)
             | Kind::Injected => RetryHint::Never,
         }
@@ -118,7 +122,7 @@ impl BlockError {
     pub fn errno(&self) -> i32 {
         use libc::{EAGAIN, EBUSY, EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, ETIMEDOUT};
         match self.kind {
-            Kind::Fenced | Kind::Closed | Kind::NoVolume => ESHUTDOWN,
+            Kind::Fenced | Kind::Closed | Kind::NoVolume | Kind::Forked => ESHUTDOWN,
             Kind::TimedOut => ETIMEDOUT,
             Kind::Busy | Kind::Contended => EAGAIN,
             Kind::SourceActive => EBUSY,
@@ -164,6 +168,7 @@ impl fmt::Display for BlockError {
             Kind::Forgotten => "the operation is outside the deduplication window",
             Kind::NoVolume => "the volume no longer exists",
             Kind::Closed => "the handle is closed",
+            Kind::Forked => "the library cannot be used in the child of a fork",
             Kind::File(kind) => return write!(f, "{kind} at {}+{}", self.offset, self.len),
             Kind::Injected => "injected fault",
         };

@@ -31,6 +31,15 @@ pub enum Mode {
 
 /// Options for opening a volume, passed to [`VolumeRef::open`](crate::VolumeRef::open).
 ///
+/// # After a crash
+///
+/// An attachment outlasts a process that exits without closing the volume, so that a pause never costs a service its
+/// disk. An open replaces such a holder if it has the same [program and instance](Self::program), or also has none, and has
+/// provably exited. The proof requires that it ran on this machine, since the last boot, and in this network namespace.
+///
+/// A holder that runs or is paused is never replaced, including this process. To recover after a reboot or in a new
+/// container too, use [`take_over_own`](Self::take_over_own).
+///
 /// # Examples
 ///
 /// ```
@@ -108,6 +117,8 @@ impl Intent {
 pub(crate) struct Conflicts {
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
+    /// Replaces an earlier run that has provably exited.
+    pub(crate) take_over_exited: bool,
     pub(crate) take_over_after: Option<Duration>,
     /// Replaces a gateway whose host is dead.
     pub(crate) take_over_dead: bool,
@@ -127,11 +138,14 @@ pub(crate) struct Holder {
 
 /// How the session runs its operations. The meta nodes never see these options.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub(crate) struct IoOptions {
     pub(crate) queue_depth: usize,
     pub(crate) timeout: Duration,
     /// `None` follows the load.
     pub(crate) threads: Option<NonZeroUsize>,
+    /// Set when a library handle opens the volume on a shared thread. Such a session closes idle connections early.
+    pub(crate) shares_thread: bool,
     pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,
     /// The attached clone, if the session reads one of its ancestors.
@@ -162,12 +176,13 @@ impl Open {
             expiring: false,
             needed_segments: Some(0),
             intent: Intent::New,
-            conflicts: Conflicts::default(),
+            conflicts: Conflicts { take_over_exited: true, ..Conflicts::default() },
             holder: Holder { host: host_name::current(), ..Holder::default() },
             io: IoOptions {
                 queue_depth: QUEUE_DEPTH,
                 timeout: IO_TIMEOUT,
                 threads: None,
+                shares_thread: false,
                 lazy_watch: false,
                 ignores_limits: false,
                 for_clone: None,
@@ -270,8 +285,8 @@ impl Open {
         self
     }
 
-    /// Takes over only from an earlier run of the same program instance on this host. Use this to reopen a
-    /// volume after a crash.
+    /// Takes over from an earlier run of the same program instance on this host, even without
+    /// [proof that it has exited](Self#after-a-crash).
     ///
     /// A holder with the same names is replaced only if it is this process, or has exited. If
     /// it ran before a reboot or in another network namespace, it must have sent no heartbeat for 12 seconds, which
@@ -391,8 +406,12 @@ impl Open {
     /// A program's certificate acts only in its own name. With one, the attachment belongs to that program, and to the
     /// instance `TOOL:INSTANCE`, which keeps it apart from the program's own instances. This considers the process's
     /// certificate; with [`ClusterBuilder::tls`](crate::ClusterBuilder::tls), use `program` instead.
+    ///
+    /// A tool does not replace its earlier runs [by default](Self#after-a-crash).
     #[must_use]
-    pub fn tool(self, tool: &str, instance: impl Into<String>) -> Self {
+    pub fn tool(mut self, tool: &str, instance: impl Into<String>) -> Self {
+        // Each command decides whether it may continue the work of an earlier run.
+        self.conflicts.take_over_exited = false;
         // Unusable credentials are reported by the first connection.
         let identity = tls::current().ok().flatten().map(|credentials| credentials.identity());
         match identity.filter(|identity| identity.role == tls::Role::Program) {
@@ -439,9 +458,9 @@ impl Open {
     /// Fixes the number of threads that do the volume's work, up to 256: its own, and `threads - 1` I/O threads for socket
     /// calls, TLS and the checksums of large requests. Volumes with the same setting share their I/O threads.
     ///
-    /// By default, a volume uses up to one thread per core, but only while its own thread is saturated and the process has
-    /// cores to spare. A fixed number above 1 applies at any load, and adds latency to a light one. Ordering and
-    /// durability are the same with any number.
+    /// By default, a volume shares its thread with other volumes, and uses I/O threads only while that thread is saturated
+    /// and the process has cores to spare. A fixed number above 1 applies at any load, and adds latency to a light one.
+    /// Ordering and durability are the same with any number.
     #[must_use]
     pub fn threads(mut self, threads: NonZeroUsize) -> Self {
         self.io.threads = Some(threads);
@@ -459,6 +478,25 @@ impl Open {
     /// Adopts the attachment that a promotion created, until `aborted` is cancelled.
     pub(crate) fn adopting(self, request: String, aborted: CancellationToken) -> Self {
         Self { intent: Intent::Adopt(request), aborted, ..self }
+    }
+
+    /// A write to a resume file can block its thread, and a supervised program's lease must not wait for other volumes.
+    pub(crate) fn may_share_thread(&self) -> bool {
+        self.io.threads.is_none()
+            && self.resume_file.is_none()
+            && !matches!(self.intent, Intent::Adopt(_))
+    }
+
+    /// Whether the attach replaces an earlier run only with proof that it has exited.
+    fn needs_proof_of_exit(&self) -> bool {
+        let Conflicts { take_over, take_over_own, take_over_exited, .. } = self.conflicts;
+        take_over_exited && !take_over && !take_over_own
+    }
+
+    /// Whether an attachment that this process is closing could make the attach fail.
+    pub(crate) fn awaits_own_close(&self) -> bool {
+        let can_conflict = self.mode != Mode::ReadOnly || self.excludes_writers;
+        self.needs_proof_of_exit() && can_conflict && self.snapshot.is_empty()
     }
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {
@@ -487,6 +525,7 @@ impl Open {
             take_over_after,
             take_over_dead,
             accepts_handover,
+            take_over_exited: _,
         } = self.conflicts;
         let mode = match self.mode {
             Mode::Exclusive => rpc::AttachMode::Exclusive,
@@ -508,6 +547,7 @@ impl Open {
             topology: Some(topology),
             take_over,
             take_over_own,
+            take_over_exited: self.needs_proof_of_exit() && asked.process.is_some(),
             take_over_after_ms: take_over_after
                 .map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)),
             take_over_dead,

@@ -58,24 +58,11 @@ impl<D: BlockDevice> Read for Cursor<D> {
 
 impl<D: BlockDevice> Write for Cursor<D> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        const SECTOR: usize = SECTOR_BYTES as usize;
         let len = self.transfer_len(buf.len());
-        if len == 0 {
-            return Ok(0);
+        if len > 0 {
+            self.disk.write_from(self.position, &buf[..len])?;
+            self.position += len as u64;
         }
-        let skip = (self.position % SECTOR_BYTES) as usize;
-        let start = self.position - skip as u64;
-        let mut sectors = vec![0; (skip + len).next_multiple_of(SECTOR)];
-        let last = sectors.len() - SECTOR;
-        if skip > 0 {
-            self.disk.read_into(start, &mut sectors[..SECTOR])?;
-        }
-        if skip + len < sectors.len() && (last > 0 || skip == 0) {
-            self.disk.read_into(start + last as u64, &mut sectors[last..])?;
-        }
-        sectors[skip..skip + len].copy_from_slice(&buf[..len]);
-        self.disk.write_at(start, sectors)?;
-        self.position += len as u64;
         Ok(len)
     }
 

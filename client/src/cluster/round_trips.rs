@@ -4,13 +4,17 @@
 //! covers servers that hold none of the client's data, and excludes their queues.
 
 use std::{
+    cell::RefCell,
+    collections::BTreeMap,
     net::{SocketAddr, TcpStream},
+    rc::{Rc, Weak},
     thread,
     time::{Duration, Instant},
 };
 
 use tidewater_proto::rpc;
-use tokio::{sync::oneshot, time::sleep};
+use tokio::{sync::oneshot, task::spawn_local, time::sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Cluster;
 
@@ -20,6 +24,25 @@ const PERIOD: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The fastest of this many handshakes counts.
 const HANDSHAKES: usize = 3;
+
+/// The endpoints of a cluster, and the host's name in it.
+type Key = (Vec<String>, String);
+
+thread_local! {
+    static TASKS: RefCell<BTreeMap<Key, Weak<AbortOnDropHandle<()>>>> = RefCell::default();
+}
+
+/// Measures and reports while any volume on this thread keeps the result.
+pub(super) fn keep_measuring(endpoints: Vec<String>, host: String) -> Rc<AbortOnDropHandle<()>> {
+    TASKS.with_borrow_mut(|tasks| {
+        tasks.retain(|_, task| task.strong_count() > 0);
+        let shared = tasks.entry((endpoints.clone(), host.clone())).or_default();
+        let start = || Rc::new(AbortOnDropHandle::new(spawn_local(run(endpoints, host))));
+        let task = shared.upgrade().unwrap_or_else(start);
+        *shared = Rc::downgrade(&task);
+        task
+    })
+}
 
 /// Measures and reports until dropped.
 pub(crate) async fn run(endpoints: Vec<String>, host: String) {

@@ -1,12 +1,15 @@
 //! Convenience methods for block devices.
 
-use std::ops::Range;
+use std::{
+    io::{IoSlice, IoSliceMut},
+    ops::Range,
+};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use tidewater_proto::geometry::SECTOR_BYTES;
 
 use super::{BlockDevice, Io, IoDone, Run};
-use crate::error::{BlockError, Kind};
+use crate::error::{BlockError, Kind, Outcome};
 
 /// An extension trait that adds read and write methods to every [`BlockDevice`].
 ///
@@ -58,15 +61,81 @@ pub trait BlockDeviceExt: BlockDevice {
         offset: u64,
         buf: &mut [u8],
     ) -> impl Future<Output = Result<(), BlockError>> + Send {
+        async move { self.read_vectored_at(offset, &mut [IoSliceMut::new(buf)]).await }
+    }
+
+    /// Fills `buffers` in order with the data at `offset`, in one operation and at any alignment.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the range is out of bounds or 4 GiB long, or if the device cannot read it. The buffers are then unchanged.
+    fn read_vectored_at(
+        &self,
+        offset: u64,
+        buffers: &mut [IoSliceMut<'_>],
+    ) -> impl Future<Output = Result<(), BlockError>> + Send {
         async move {
-            let start = offset - offset % SECTOR_BYTES;
-            let end = (offset + buf.len() as u64).next_multiple_of(SECTOR_BYTES);
-            let len = u32::try_from(end - start)
-                .map_err(|_| BlockError::refused(Kind::OutOfRange, offset, buf.len() as u64))?;
-            let data = self.read_at(start, len).await?;
-            let skip = (offset - start) as usize;
-            buf.copy_from_slice(&data[skip..skip + buf.len()]);
+            let len = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+            let Some((start, sectors_len)) = enclosing_sectors(self, offset, len)? else {
+                return Ok(());
+            };
+            let mut data = self.read_at(start, sectors_len).await?;
+            data.advance((offset - start) as usize);
+            for buffer in buffers {
+                data.copy_to_slice(buffer);
+            }
             Ok(())
+        }
+    }
+
+    /// Writes a copy of `data` at `offset`, at any alignment.
+    ///
+    /// # Errors
+    ///
+    /// See [`write_vectored_at`](Self::write_vectored_at).
+    fn write_from(
+        &self,
+        offset: u64,
+        data: &[u8],
+    ) -> impl Future<Output = Result<(), BlockError>> + Send {
+        async move { self.write_vectored_at(offset, &[IoSlice::new(data)]).await }
+    }
+
+    /// Writes the concatenation of `buffers` at `offset`, in one operation and at any alignment.
+    ///
+    /// A write that covers part of a 512-byte sector reads the sector first. It can therefore undo a concurrent write to
+    /// the same sector.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the range is out of bounds or 4 GiB long, and otherwise like [`write_at`](Self::write_at).
+    fn write_vectored_at(
+        &self,
+        offset: u64,
+        buffers: &[IoSlice<'_>],
+    ) -> impl Future<Output = Result<(), BlockError>> + Send {
+        const SECTOR: u32 = SECTOR_BYTES as u32;
+        async move {
+            let len = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+            let Some((start, sectors_len)) = enclosing_sectors(self, offset, len)? else {
+                return Ok(());
+            };
+            let not_applied = |error| BlockError { outcome: Outcome::NotApplied, ..error };
+            let mut sectors = Vec::with_capacity(sectors_len as usize);
+            if offset > start {
+                let first = self.read_at(start, SECTOR).await.map_err(not_applied)?;
+                sectors.extend_from_slice(&first[..(offset - start) as usize]);
+            }
+            for buffer in buffers {
+                sectors.extend_from_slice(buffer);
+            }
+            let covered = (offset + len) % SECTOR_BYTES;
+            if covered > 0 {
+                let last =
+                    self.read_at(offset + len - covered, SECTOR).await.map_err(not_applied)?;
+                sectors.extend_from_slice(&last[covered as usize..]);
+            }
+            self.write_at(start, sectors).await
         }
     }
 
@@ -185,6 +254,20 @@ pub(crate) fn push_run(runs: &mut Vec<Run>, run: Run) {
     }
 }
 
+/// Returns the offset and length of the sectors that contain a range, or `None` if the range is empty.
+fn enclosing_sectors(
+    device: &(impl BlockDevice + ?Sized),
+    offset: u64,
+    len: u64,
+) -> Result<Option<(u64, u32)>, BlockError> {
+    let out_of_range = || BlockError::refused(Kind::OutOfRange, offset, len);
+    let end = offset.checked_add(len).filter(|end| *end <= device.info().size_bytes);
+    let end = end.ok_or_else(out_of_range)?.next_multiple_of(SECTOR_BYTES);
+    let start = offset - offset % SECTOR_BYTES;
+    let sectors_len = u32::try_from(end - start).map_err(|_| out_of_range())?;
+    Ok((len > 0).then_some((start, sectors_len)))
+}
+
 fn zero(range: &Range<u64>, discard: bool) -> Io {
     let len = range.end.saturating_sub(range.start);
     Io::WriteZeroes { offset: range.start, len, discard, fua: false }
@@ -192,4 +275,43 @@ fn zero(range: &Range<u64>, discard: bool) -> Io {
 
 async fn done(io: impl Future<Output = Result<IoDone, BlockError>>) -> Result<(), BlockError> {
     io.await.map(|_| ())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::MemDevice;
+
+    const SIZE: usize = 4096;
+
+    proptest! {
+        #[test]
+        fn vectored_io_at_any_alignment_matches_a_byte_array(
+            offset in prop_oneof![0..=SIZE as u64, (0..8_u64).prop_map(|n| n * 512), Just(u64::MAX)],
+            lens in prop::collection::vec(prop_oneof![0..700_usize, Just(0), Just(512)], 0..5),
+        ) {
+            let disk = MemDevice::new(SIZE as u64);
+            let mut model: Vec<u8> = (0..SIZE).map(|at| (at % 199) as u8).collect();
+            disk.write_at(0, model.clone()).now_or_never().unwrap().unwrap();
+            let pieces: Vec<_> = lens.iter().zip(200..).map(|(&len, byte)| vec![byte; len]).collect();
+            let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+            let written = disk.write_vectored_at(offset, &slices).now_or_never().unwrap();
+            let mut back: Vec<_> = lens.iter().map(|&len| vec![0; len]).collect();
+            let mut slices: Vec<_> = back.iter_mut().map(|piece| IoSliceMut::new(piece)).collect();
+            let read = disk.read_vectored_at(offset, &mut slices).now_or_never().unwrap();
+
+            let data = pieces.concat();
+            if let Some(range) = model.get_mut(offset as usize..).and_then(|rest| rest.get_mut(..data.len())) {
+                range.copy_from_slice(&data);
+                prop_assert_eq!((written, read, back), (Ok(()), Ok(()), pieces));
+            } else {
+                let refusal = Err(BlockError::refused(Kind::OutOfRange, offset, data.len() as u64));
+                prop_assert_eq!((written, read), (refusal.clone(), refusal));
+            }
+            prop_assert_eq!(disk.read_at(0, SIZE as u32).now_or_never().unwrap().unwrap(), model);
+        }
+    }
 }

@@ -176,7 +176,7 @@ impl Io {
         }
     }
 
-    fn changes_data(&self) -> bool {
+    pub(crate) fn changes_data(&self) -> bool {
         match self {
             Self::Write { .. } | Self::WriteZeroes { .. } | Self::CompareWrite { .. } => true,
             Self::Read { .. } | Self::Flush | Self::Extents { .. } => false,

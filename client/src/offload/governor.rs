@@ -20,7 +20,7 @@ const SPARE_CORES: f64 = 1.5;
 /// Cumulative CPU times.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Clocks {
-    /// Of the session's thread, which a gateway shares between exports.
+    /// Of the session's thread, which other volumes may share.
     pub(super) session: Duration,
     /// Of the volume's jobs on I/O threads.
     pub(super) jobs: Duration,

@@ -33,7 +33,7 @@ const THREADS_MAX: usize = 256;
 const CHECKSUM_BYTES_MIN: usize = 128 << 10;
 
 /// The cores within the process's CPU affinity and its cgroup's quota.
-static CORES: LazyLock<usize> =
+pub(crate) static CORES: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZeroUsize::get));
 
 /// One volume's use of the I/O threads. By default, it never uses them.
@@ -63,6 +63,11 @@ impl Offload {
         let governor = threads.is_none().then(|| Governor::new(*CORES)).flatten();
         let is_on = AtomicBool::new(threads.is_some() && io_threads > 0);
         Self { io_threads, is_on, governor: governor.map(Mutex::new), ..Self::default() }
+    }
+
+    /// Lowers the number of I/O threads to `most`.
+    pub(crate) fn at_most(self, most: usize) -> Self {
+        Self { io_threads: self.io_threads.min(most), ..self }
     }
 
     /// Returns the I/O threads, or `None` if the caller should do the work itself.

@@ -14,6 +14,7 @@ use tidewater_proto::{
     feature_level::OLDEST,
     ids::VolumeId,
     meta_client::{MetaCode, MetaError},
+    reason::Reason,
     record::Durability,
     rpc,
 };
@@ -28,6 +29,7 @@ use super::{
     direct::{Direct, renew_leases},
     environment::{ATTACH, Control, Environment},
     heartbeat::Heartbeat,
+    idle,
     lock::{Lock, detach},
     missing::Missing,
     ownership::{Exit, Release},
@@ -77,6 +79,9 @@ pub enum OpenError {
     /// The thread for the session could not be started.
     #[error("cannot start the session thread")]
     Thread,
+    /// The process is the child of a `fork`; see [`is_forked`](crate::is_forked).
+    #[error("the library cannot be used in the child of a fork")]
+    Forked,
 }
 
 /// Why a volume was not closed cleanly.
@@ -149,6 +154,8 @@ pub(super) struct Session<D: Dial> {
     heartbeat: Cell<Option<Heartbeat>>,
     /// The timeout ticker, the map watch, the watchdog and the leases for direct reads.
     background: [AbortHandle; 4],
+    /// The task that closes idle connections early.
+    idle_closer: Option<AbortHandle>,
 }
 
 impl<D: Dial> Session<D> {
@@ -238,6 +245,8 @@ impl<D: Dial> Session<D> {
             spawn_local(watchdog.run()).abort_handle(),
             spawn_local(renew_leases(Rc::clone(&router))).abort_handle(),
         ];
+        let close_idle = || spawn_local(idle::close_connections(Rc::clone(&router))).abort_handle();
+        let idle_closer = options.io.shares_thread.then(close_idle);
         let attached = Attached {
             announcement: Announcement::of(&attachment, &record),
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
@@ -266,6 +275,7 @@ impl<D: Dial> Session<D> {
             copy_signs,
             heartbeat,
             background,
+            idle_closer,
         })
     }
 
@@ -288,9 +298,9 @@ impl<D: Dial> Session<D> {
 
     /// Ends all activity, and returns the call that the caller must pass to [`Lock::release`].
     pub(super) fn stop(&self, exit: Exit) -> Release {
-        self.router.links.close_all();
+        self.router.links.end();
         self.router.direct.iter().for_each(Direct::close);
-        self.background.iter().for_each(AbortHandle::abort);
+        self.background.iter().chain(&self.idle_closer).for_each(AbortHandle::abort);
         self.heartbeat.take();
         self.lock.end(exit)
     }
@@ -344,6 +354,10 @@ async fn attach(
                     }
                     sleep(WATCH_INTERVAL).await;
                     asked.waited_ms = Some(since.elapsed().as_millis() as u64);
+                }
+                Err(error) if asked.take_over_exited && error.reason == Reason::Attached => {
+                    let message = format!("{}; {}", error.message, super::process::remedy(&asked));
+                    return Err(MetaError::new(error.code, message).because(error.reason));
                 }
                 answer => return answer,
             }

@@ -21,6 +21,7 @@ use super::{
     reports::Signals,
     roster::{Occasion, PERIOD, Registered, Roster, Schedule},
 };
+use crate::event_loop;
 
 /// Short enough that, if one meta node hangs, the heartbeat reaches another well before an attachment expires.
 pub(super) const CALL: CallTimeouts =
@@ -119,17 +120,8 @@ impl Drop for Heartbeat {
 fn spawn(target: Caller, signals: Arc<Signals>) -> std::io::Result<()> {
     // This captures the calling session's credentials. The new thread would see only the process's default.
     let meta = MetaClient::for_cluster(&target.1).map_err(std::io::Error::other)?;
-    let (started, result) = std::sync::mpsc::sync_channel(1);
-    std::thread::Builder::new().name("tw-heartbeat".to_owned()).spawn(move || {
-        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                drop(started.send(Ok(())));
-                runtime.block_on(run(&meta, &target, &signals));
-            }
-            Err(error) => drop(started.send(Err(error))),
-        }
-    })?;
-    result.recv().map_err(std::io::Error::other)?
+    let main = async move || run(&meta, &target, &signals).await;
+    event_loop::start("tw-heartbeat", tls::Choice::Unset, main).map(drop)
 }
 
 async fn run(meta: &MetaClient, target: &Caller, signals: &Signals) {

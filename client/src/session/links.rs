@@ -91,6 +91,9 @@ pub(crate) struct Links<D: Dial> {
     attempts: Rc<Attempts>,
     table: RefCell<BTreeMap<ShardKey, Rc<Link<D::Sender>>>>,
     next_id: Cell<LinkId>,
+    /// Notified when a connection is established.
+    connected: Notify,
+    has_ended: Cell<bool>,
     /// The shards whose paths may corrupt data, until the watchdog probes them.
     pub(super) doubted: RefCell<BTreeSet<ShardKey>>,
 }
@@ -108,8 +111,9 @@ impl<D: Dial> Links<D> {
             who: Some(rpc::hello::Who::Client(client)),
             ..Default::default()
         };
-        let (alias, table, doubted) = Default::default();
-        Self { dial, hello, alias, attempts, table, next_id: Cell::new(1), doubted }
+        let (alias, table, connected, has_ended, doubted) = Default::default();
+        let next_id = Cell::new(1);
+        Self { dial, hello, alias, attempts, table, next_id, connected, has_ended, doubted }
     }
 
     /// Changes the program and instance to which servers attribute the requests. Servers read these names only in a
@@ -161,7 +165,13 @@ impl<D: Dial> Links<D> {
         let link = Rc::clone(link);
         spawn_local(async move {
             let connected = timeout(CONNECT_TIMEOUT, links.connect(key, address)).await;
+            // Each waiting request holds the link, as do the table and this task.
+            let is_awaited = Rc::strong_count(&link) > 2;
             match connected.map_err(ConnectError::from).flatten() {
+                // No task would close the connection, and the thread may outlast the session.
+                Ok(_) if links.has_ended.get() && !is_awaited => {
+                    *link.state.borrow_mut() = LinkState::Down;
+                }
                 Ok((reader, sender, features)) => links.run(&link, key, reader, sender, features),
                 Err(error) => {
                     tracing::debug!(server = %key.0, shard = key.1, %address, %error, "connect failed");
@@ -260,6 +270,7 @@ impl<D: Dial> Links<D> {
         let locates = sender.is_local() && features & FEATURE_LOCATE != 0;
         let up = Up { id, sender, locates, receiving, received, silent_since, last_idle_check };
         *link.state.borrow_mut() = LinkState::Up(up);
+        self.connected.notify_waiters();
     }
 
     async fn receive(
@@ -329,6 +340,19 @@ impl<D: Dial> Links<D> {
 
     pub(super) fn are_all_down(&self) -> bool {
         self.table.borrow().values().all(|link| matches!(*link.state.borrow(), LinkState::Down))
+    }
+
+    /// Returns once a connection is established.
+    pub(super) async fn any_up(&self) {
+        if self.table.borrow().values().all(|link| link.established().is_none()) {
+            self.connected.notified().await;
+        }
+    }
+
+    /// Closes the connections of a session that has ended, including those that are still connecting.
+    pub(super) fn end(&self) {
+        self.has_ended.set(true);
+        self.close_all();
     }
 
     pub(crate) fn close_all(&self) {

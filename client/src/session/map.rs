@@ -20,7 +20,7 @@ use tidewater_proto::{
     rpc,
 };
 use tokio::{
-    sync::oneshot,
+    sync::{oneshot, watch},
     task::spawn_local,
     time::{Instant, sleep, timeout},
 };
@@ -54,6 +54,8 @@ pub(super) struct Map {
     boot_time: Box<dyn Fn() -> BootTime>,
     /// The latest known size, shared with the volume's handles.
     pub(super) size_bytes: Arc<AtomicU64>,
+    /// Signals each growth. While it has receivers, even a lazy watch keeps running.
+    pub(super) grown: watch::Sender<()>,
     absent: RefCell<Absent>,
     routes: RefCell<BTreeMap<u32, Rc<Route>>>,
     servers: RefCell<BTreeMap<ServerId, ServerAddress>>,
@@ -82,6 +84,7 @@ impl Map {
             control,
             boot_time,
             size_bytes: Arc::new(AtomicU64::new(size_bytes)),
+            grown: watch::Sender::default(),
             absent: RefCell::default(),
             routes: RefCell::default(),
             servers: RefCell::default(),
@@ -177,7 +180,7 @@ impl Map {
                 tracing::debug!(volume = %self.lock.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
-            if is_lazy {
+            if is_lazy && self.grown.is_closed() {
                 timeout(DOZE_MAX, self.attempts.doze()).await.unwrap_or_default();
             }
             self.find_leader().await;
@@ -214,7 +217,9 @@ impl Map {
             let Some(news) = news? else { break };
             self.take(&news.segments, &news.servers);
             // Volumes only grow, so ignore a smaller size from a lagging node.
-            self.size_bytes.fetch_max(news.size_bytes, Ordering::Relaxed);
+            if self.size_bytes.fetch_max(news.size_bytes, Ordering::Relaxed) < news.size_bytes {
+                self.grown.send_replace(());
+            }
             if let Some(limits) = news.limits {
                 throttle.set_limits(limits);
             }

@@ -22,6 +22,7 @@ mod encrypted;
 mod environment;
 mod former_name;
 mod heartbeat;
+mod idle;
 mod inherit;
 mod inherited_cache;
 mod links;

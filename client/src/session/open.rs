@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     device::LocalBlockDevice as _,
+    event_loop::SHARED_MAX,
     keys::Access,
     offload::Offload,
     open::{Mode, Open},
@@ -35,7 +36,9 @@ impl LocalVolume {
     ) -> Result<Self, OpenError> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let meta = super::shared_meta::client(endpoints).map_err(failed)?;
-        let offload = Arc::new(Offload::new(options.io.threads));
+        let offload = Offload::new(options.io.threads);
+        let offload =
+            Arc::new(if options.io.shares_thread { offload.at_most(SHARED_MAX) } else { offload });
         let environment =
             Environment::real(Rc::<SharedMeta>::clone(&meta), Some(endpoints.to_vec()), offload);
         let unusable = |error: std::io::Error| {

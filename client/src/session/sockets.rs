@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     dial::{Dial, FrameSink},
+    idle::Counted,
     reader::FrameReader,
 };
 use crate::{
@@ -45,12 +46,12 @@ pub(crate) struct SocketSender {
 }
 
 /// Frames that are queued in one turn of the event loop share a write.
-#[derive(Default)]
 struct Queue {
     /// `None` once the connection has ended.
     outbox: RefCell<Option<Outbox>>,
     /// Set while the writer task has nothing to write.
     idle_writer: Cell<Option<Waker>>,
+    _counted: Counted,
 }
 
 impl Dial for Sockets {
@@ -65,6 +66,7 @@ impl Dial for Sockets {
 impl Sockets {
     /// Starts TLS with this thread's credentials, if it has any, and then the writer task.
     pub(super) async fn frame(&self, socket: Socket) -> io::Result<(SocketReader, SocketSender)> {
+        let counted = Counted::new();
         let is_local = matches!(socket, Socket::Near(_));
         let credentials = tls::current().map_err(io::Error::other)?;
         let credentials = credentials.filter(|tls| tls.mode() != Mode::Allow);
@@ -86,7 +88,8 @@ impl Sockets {
             },
         };
         let (reader, writer) = socket::split(stream);
-        let queue = Rc::new(Queue { outbox: Some(Outbox::default()).into(), ..Queue::default() });
+        let outbox = Some(Outbox::default()).into();
+        let queue = Rc::new(Queue { outbox, idle_writer: Cell::default(), _counted: counted });
         let task = spawn_local(Rc::clone(&queue).write(writer, Arc::clone(&self.0)));
         let sender =
             SocketSender { queue, is_local, _writer: Rc::new(AbortOnDropHandle::new(task)) };

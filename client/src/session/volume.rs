@@ -51,6 +51,8 @@ use crate::{
 
 /// Maximum number of concurrent requests per operation.
 const PARTS_MAX: usize = 32;
+/// How often a wait for a resize checks that the attachment still exists. Longer than the period of heartbeats.
+const RESIZE_CHECK: Duration = Duration::from_secs(5);
 
 /// An attached volume. Clones share the session.
 ///
@@ -143,6 +145,25 @@ impl<D: Dial> LocalVolume<D> {
         self.router().attempts.wake();
     }
 
+    /// Waits until the volume is larger than `known_bytes`, and returns its size.
+    pub(crate) async fn resized(&self, known_bytes: u64) -> Result<u64, BlockError> {
+        let mut grown = self.router().map.grown.subscribe();
+        self.resume_watch();
+        loop {
+            let size_bytes = self.session.info().size_bytes;
+            if size_bytes > known_bytes {
+                return Ok(size_bytes);
+            }
+            if self.session.lock.is_fenced() {
+                return Err(BlockError::refused(Kind::Fenced, 0, 0));
+            }
+            let is_quiet = timeout(RESIZE_CHECK, grown.changed()).await.is_err();
+            if is_quiet && !self.router().reports.take_confirmation() {
+                self.check_attachment().await;
+            }
+        }
+    }
+
     pub(crate) fn session_id(&self) -> SessionId {
         self.session.lock.session
     }
@@ -184,8 +205,13 @@ impl<D: Dial> LocalVolume<D> {
     /// Flushes the volume and ends the session, but leaves its attachment for a successor.
     pub(crate) async fn leave(&self) -> Result<(), CloseError> {
         let flushed = self.flush().await;
-        drop(self.end(Exit::Leave).await);
+        self.abort().await;
         flushed.map_err(CloseError::Flush)
+    }
+
+    /// Ends the session at once, without flushing or detaching.
+    pub(crate) async fn abort(&self) {
+        drop(self.end(Exit::Leave).await);
     }
 
     /// Detaches without flushing or waiting for in-flight operations.

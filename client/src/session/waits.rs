@@ -32,6 +32,10 @@ impl Waits {
         self.operations.insert(since)
     }
 
+    pub(super) fn has_operations(&self) -> bool {
+        self.operations.len() > 0
+    }
+
     /// Lists a request that `event` did not complete, or updates the cause in its `entry`.
     pub(super) fn note<'a>(
         &'a self,

@@ -2,8 +2,10 @@
 
 use std::{future::Future, net::SocketAddr, time::Duration};
 
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, CloseError, Cluster, Io, Kind, Mode, Open, Outcome,
+    Volume,
     device::contract,
     gateway::{
         ExportConfig, Gateway, GatewayConfig, GatewayError, GatewayMetrics, Listeners,
@@ -229,6 +231,70 @@ async fn a_write_continues_after_its_future_is_dropped() {
         volume.close().await.expect("drained and detached");
         let world = fake.world();
         assert!(world.segments[&0].data[..3 << 20].iter().all(|&b| b == 2), "torn");
+    })
+    .await;
+}
+
+/// Without the wait, the repeated attempt of the first write would overwrite the second.
+#[tokio::test]
+async fn a_write_waits_for_an_abandoned_write_that_it_overlaps() {
+    with_fake(|fake| async move {
+        let volume = fake.open(open()).await;
+        volume.write_at(0, vec![1; 512]).await.expect("placed");
+        fake.world().faults = vec![Fault::Ignore];
+        let io = Io::Write { offset: 0, data: vec![2; 1024].into(), fua: false };
+        let abandoned = volume.try_submit(io).expect("room");
+        while !fake.world().faults.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        drop(abandoned);
+        volume.write_at(512, vec![3; 512]).await.expect("written");
+        volume.close().await.expect("drained and detached");
+        assert_eq!(fake.world().segments[&0].data[511..513], [2, 3]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn submit_now_runs_operations_beyond_the_queue_depth_without_being_polled() {
+    with_fake(|fake| async move {
+        let volume = fake.open(open().queue_depth(2)).await;
+        let write =
+            |offset| volume.submit_now(Io::Write { offset, data: vec![5; 512].into(), fua: false });
+        let writes: Vec<_> = (0..20).map(|sector| write(sector * 512).expect("accepted")).collect();
+        assert_eq!(write(SIZE).err().expect("past the end").kind, Kind::OutOfRange);
+        volume.clone().close().await.expect("drained and detached");
+        assert_eq!(fake.world().segments[&0].data[..20 * 512], [5; 20 * 512]);
+        for write in writes {
+            write.await.expect("written");
+        }
+        assert_eq!(write(0).expect("valid").await.expect_err("closed").kind, Kind::Closed);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stuck_volumes_do_not_hold_up_a_volume_that_shares_their_thread() {
+    const SHARED_THREADS_MAX: usize = 12;
+    with_fake(|fake| async move {
+        (0..2).for_each(|segment| fake.world().place(segment));
+        let mut volumes = Vec::new();
+        for _ in 0..=SHARED_THREADS_MAX {
+            volumes.push(fake.open(Open::read_only().queue_depth(1)).await);
+        }
+        let healthy = volumes.pop().expect("opened");
+        fake.world().inactive.insert(0);
+        let read = |volume: &Volume| volume.try_submit(Io::Read { offset: 0, len: 512 });
+        let stuck = volumes.iter().map(|volume| read(volume).expect("room"));
+        let mut stuck: FuturesUnordered<_> = stuck.collect();
+        for _ in 0..20 {
+            healthy.read_at(SEGMENT_BYTES, 512).await.expect("read");
+        }
+        assert!(stuck.next().now_or_never().is_none());
+        fake.world().inactive.clear();
+        while let Some(result) = stuck.next().await {
+            result.expect("read after the outage");
+        }
     })
     .await;
 }

@@ -284,7 +284,7 @@ impl Consensus {
         }
     }
 
-    /// Adds what is known about the holder's heartbeat or handover to a refusal that names an attachment.
+    /// Adds what is known about the holder's process, heartbeat or handover to a refusal that names an attachment.
     fn explain(&self, rejected: Rejected) -> Rejected {
         let Rejected::Attached { session, .. } = &rejected else { return rejected };
         let term = self.raft.led_term().unwrap_or_default();
@@ -293,13 +293,19 @@ impl Consensus {
         let handover = row.and_then(|row| view.state.handover(row.volume));
         let announced = handover
             .map(|to| format!("a handover is announced for one client on host {:?}", to.host));
-        match row.and_then(|row| self.clients.holders().advice(term, row, self.now())).or(announced)
-        {
-            Some(advice) => {
-                Rejected::conflict(format!("{rejected}; {advice}")).because(Reason::Attached)
-            }
-            None => rejected,
-        }
+        let advice = row.and_then(|row| self.clients.holders().advice(term, row, self.now()));
+        let unnamed = row.filter(|row| row.holder.program.is_empty()).and_then(|row| {
+            let process = row.process.as_ref()?.description()?.escape_debug();
+            let host = &row.holder.host;
+            Some(format!("volume is attached in session {} by {process}, host {host:?}", session.0))
+        });
+        let message = match (unnamed, advice.or(announced)) {
+            (None, None) => return rejected,
+            (None, Some(advice)) => format!("{rejected}; {advice}"),
+            (Some(holder), None) => holder,
+            (Some(holder), Some(advice)) => format!("{holder}; {advice}"),
+        };
+        Rejected::conflict(message).because(Reason::Attached)
     }
 
     /// Names the request's authenticated caller as the command's actor. Skipped until an old cluster's feature level has

@@ -21,6 +21,8 @@ pub(crate) struct Claim {
     pub(crate) take_over_after: Option<Millis>,
     /// Whether the client replaces a gateway whose host is dead.
     pub(crate) take_over_dead: bool,
+    /// Whether the client replaces a conflicting holder with its own names that has provably exited.
+    pub(crate) take_over_exited: bool,
 }
 
 /// What is known about a holder.
@@ -46,19 +48,27 @@ impl Claim {
         }
     }
 
-    /// `silence` is `None` if the holder sends no heartbeats.
+    /// Judges a holder by the client's probe, which is the only proof of an exit. Returns `None` if the client cannot
+    /// probe the holder.
+    pub(crate) fn judge_probe(&self, holder: Option<&Process>) -> Option<Fate> {
+        let (own, other) = self.process.as_ref().zip(holder)?;
+        if own.scope != other.scope || own.scope.is_empty() {
+            return None;
+        }
+        Some(if self.running.contains(&other.key) {
+            Fate::Kept
+        } else if self.ended.contains(&other.key) {
+            Fate::Gone
+        } else {
+            Fate::Ask(other.key.clone())
+        })
+    }
+
+    /// Judges a holder with the client's names. `silence` is `None` if the holder sends no heartbeats.
     pub(crate) fn judge(&self, holder: Option<&Process>, silence: Option<Millis>) -> Fate {
         match self.process.as_ref().zip(holder) {
             Some((own, other)) if own.key == other.key => Fate::Gone,
-            Some((own, other)) if own.scope == other.scope && !own.scope.is_empty() => {
-                if self.running.contains(&other.key) {
-                    Fate::Kept
-                } else if self.ended.contains(&other.key) {
-                    Fate::Gone
-                } else {
-                    Fate::Ask(other.key.clone())
-                }
-            }
+            _ if let Some(fate) = self.judge_probe(holder) => fate,
             Some((own, other)) if own.machine != other.machine => Fate::Kept,
             _ if silence.is_some_and(|silence| silence < EXPIRE_AFTER) => Fate::Watch,
             _ => Fate::Gone,

@@ -138,7 +138,7 @@ impl<S: Default + Send + 'static> Workers<S> {
         let tenure = active.tenure.clone();
         let runtime = Handle::current();
         let volumes = active.spec.volumes.iter().filter_map(|name| active.volume(name));
-        let volumes = volumes.map(|volume| Arc::clone(&volume.stats)).collect();
+        let volumes = volumes.map(crate::Volume::shared_stats).collect();
         let shared = Arc::new(Shared { pool: Mutex::new(Pool::new()), tenure, volumes, runtime });
         let loopback = (Ipv4Addr::LOCALHOST, 0).into();
         let mut backends = Vec::new();

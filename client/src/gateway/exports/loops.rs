@@ -3,11 +3,14 @@
 use std::{cell::RefCell, num::NonZeroUsize, rc::Rc, thread};
 
 use futures::future::LocalBoxFuture;
+use tidewater_proto::tls::Choice;
 use tokio::{
     sync::{mpsc, oneshot},
-    task::{LocalSet, spawn_local},
+    task::spawn_local,
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::event_loop;
 
 /// Calls that may wait for a loop to start them. Further callers wait.
 const QUEUED_CALLS_MAX: usize = 64;
@@ -101,20 +104,8 @@ impl Loops {
     fn start(&self, index: usize) -> std::io::Result<Remote<()>> {
         let (jobs, queue) = mpsc::channel(QUEUED_CALLS_MAX);
         let stop = self.stop.clone();
-        // The runtime is built on its thread, because dropping one within another panics.
-        let (built, outcome) = std::sync::mpsc::sync_channel(1);
-        let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                drop(built.send(Ok(())));
-                let jobs = stop.run_until_cancelled(start_jobs((), queue));
-                LocalSet::new().block_on(&runtime, jobs);
-                // A name lookup that is still running must not delay the gateway's exit.
-                runtime.shutdown_background();
-            }
-            Err(error) => drop(built.send(Err(error))),
-        };
-        let thread = thread::Builder::new().name(format!("gateway-{index}")).spawn(run)?;
-        outcome.recv().map_err(std::io::Error::other)??;
+        let main = async move || _ = stop.run_until_cancelled(start_jobs((), queue)).await;
+        let (_, thread) = event_loop::start(&format!("gateway-{index}"), Choice::Unset, main)?;
         self.threads.borrow_mut().push(thread);
         Ok(Remote(jobs))
     }
@@ -135,6 +126,8 @@ impl Drop for Loops {
 #[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
+
+    use tokio::task::LocalSet;
 
     use super::*;
 

@@ -63,7 +63,7 @@ pub(super) async fn execute<D: LocalBlockDevice>(
 /// Maps a device error to an NBD error number.
 pub(super) fn errno(error: &BlockError) -> Errno {
     match error.kind {
-        Kind::Fenced | Kind::Closed | Kind::NoVolume => Errno::Shutdown,
+        Kind::Fenced | Kind::Closed | Kind::NoVolume | Kind::Forked => Errno::Shutdown,
         Kind::NoSpace => Errno::NoSpc,
         Kind::Unaligned | Kind::OutOfRange | Kind::Refused => Errno::Inval,
         Kind::ReadOnly => Errno::Perm,

@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeMap,
     ffi::OsStr,
     fs::{self, File},
     io,
@@ -11,6 +12,7 @@ use std::{
     },
     path::Path,
     rc::{Rc, Weak},
+    sync::{Arc, Mutex, PoisonError},
     thread,
 };
 
@@ -21,12 +23,21 @@ use tidewater_proto::{
     locations::SLOTS_FILE,
     rpc,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::ring::Ring;
 
 /// Set to `0`, this variable sends all of a process's reads through the chunkservers.
 const SWITCH: &str = "TIDEWATER_DIRECT_READS";
+
+/// By directory, the turn to open its slot file. The process thus has at most one such thread for each disk.
+static TURNS: Mutex<BTreeMap<Bytes, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+
+fn turns(directory: Bytes) -> Arc<Semaphore> {
+    let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+    turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+    Arc::clone(turns.entry(directory).or_insert_with(|| Arc::new(Semaphore::new(1))))
+}
 
 /// The disks of the machine on which a session runs. The session applies the timeouts.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
@@ -74,8 +85,12 @@ impl Disks for HostDisks {
     fn open(&self, name: rpc::SlotFileName) -> LocalBoxFuture<'_, io::Result<Rc<dyn SlotFile>>> {
         Box::pin(async move {
             let (opened, result) = oneshot::channel();
+            let turn = turns(name.directory.clone()).acquire_owned().await;
             // A runtime would wait for its blocking pool at shutdown, and the disk may hang.
-            thread::Builder::new().spawn(move || opened.send(open_checked(&name)).is_ok())?;
+            thread::Builder::new().spawn(move || {
+                drop(opened.send(open_checked(&name)));
+                drop(turn);
+            })?;
             let file = Rc::new(result.await.map_err(io::Error::other)??);
             Ok(Rc::new(OpenFile { file, ring: self.ring()? }) as Rc<dyn SlotFile>)
         })

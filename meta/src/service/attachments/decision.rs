@@ -60,6 +60,8 @@ pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, R
         if predecessors.is_undecided && !request.never_waits() {
             return Ok(Decision::Wait);
         }
+        // The command replaces only the listed sessions.
+        attach.take_over_own |= !predecessors.own.is_empty();
         attach.terms.replaces = Some(predecessors.own);
         attach.terms.silent = predecessors.silent;
     }
@@ -109,12 +111,19 @@ fn judge_predecessors(request: &Request, facts: &Facts<'_>) -> Predecessors {
         volume.expects(attach, wall_ms)
             || state.attachments_of(id).any(|row| volume.is_continued(row, attach))
     });
+    let reads_snapshot = matches!(request.intent, Intent::ReadSnapshot(_));
     for row in state.attachments_of(id) {
         let silence = holders.silence(term, row, now);
-        let is_own = attach.take_over_own && row.holder.is_same(&attach.holder);
-        let by_name =
-            if is_own { claim.judge(row.process.as_deref(), silence) } else { Fate::Kept };
         let contested = live.filter(|_| conflict(row, attach.mode, attach.terms.excludes_writers));
+        let by_name = if !row.holder.is_same(&attach.holder) {
+            Fate::Kept
+        } else if attach.take_over_own {
+            claim.judge(row.process.as_deref(), silence)
+        } else if claim.take_over_exited && contested.is_some() && !reads_snapshot {
+            claim.judge_probe(row.process.as_deref()).unwrap_or(Fate::Kept)
+        } else {
+            Fate::Kept
+        };
         // The source of an announced migration has a running guest, even if its gateway is down.
         let may_take_over = claim.take_over_dead && contested.is_some() && !is_in_handover;
         let by_silence = if may_take_over && holders.is_on_dead_host(state, term, row, now) {

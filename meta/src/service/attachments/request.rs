@@ -121,6 +121,7 @@ impl Request {
             running: request.running_processes,
             take_over_after: request.take_over_after_ms,
             take_over_dead: request.take_over_dead,
+            take_over_exited: request.take_over_exited,
         };
         // A resume by release 0.4.0 lacks the field. It needs no fence, because the previous process has exited.
         let needed_segments = request.needed_segments.or(request.resume.then_some(0));
@@ -132,6 +133,7 @@ impl Request {
         self.attach.take_over_own
             || self.claim.take_over_after.is_some()
             || self.claim.take_over_dead
+            || self.claim.take_over_exited
     }
 
     /// A forced take-over ends every conflicting attachment, and a snapshot's reader conflicts with none.

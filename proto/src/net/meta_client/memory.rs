@@ -2,7 +2,6 @@
 
 use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -102,7 +101,7 @@ impl Memory {
             SAVER_ENDED.notify_all();
         };
         let mut savers = lock(&SAVERS);
-        let has_started = thread::Builder::new().name("meta-nodes".to_owned()).spawn(save).is_ok();
+        let has_started = crate::thread::spawn("meta-nodes", save).is_ok();
         *savers += usize::from(has_started);
         has_started
     }

@@ -96,6 +96,13 @@ impl From<Expiry> for rpc::ExpiringCertificate {
 #[derive(Clone)]
 pub struct Credentials(Arc<Shared>);
 
+/// Only clones are equal.
+impl PartialEq for Credentials {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 struct Shared {
     directory: PathBuf,
     mode: Mode,
@@ -178,7 +185,7 @@ impl Credentials {
                 credentials.end_invalid_peers();
             }
         };
-        let started = std::thread::Builder::new().name("tls-reload".to_owned()).spawn(watch);
+        let started = crate::thread::spawn("tls-reload", watch);
         started.map_err(|error| {
             LoadError::new(
                 shared.directory.clone(),

@@ -103,7 +103,7 @@ impl Credentials {
             Ok(runtime) => runtime.block_on(follower.run(weak)),
             Err(error) => tracing::error!(%error, "cannot follow the cluster's revocation lists"),
         };
-        let started = std::thread::Builder::new().name("tls-revocations".to_owned()).spawn(run);
+        let started = crate::thread::spawn("tls-revocations", run);
         started.map_err(|error| self.error(format!("cannot start a thread: {error}")))?;
         active.push(Arc::downgrade(&subscription));
         Ok(subscription)

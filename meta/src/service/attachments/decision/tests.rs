@@ -127,6 +127,35 @@ fn an_earlier_run_is_replaced_only_after_a_probe_finds_it_dead() {
 }
 
 #[test]
+fn by_default_only_a_conflicting_namesake_that_a_probe_finds_ended_is_replaced() {
+    let mut leader = Leader::new();
+    let first = leader.attach(&writer("first"));
+    leader.advance(60);
+    let keys = vec!["first".to_owned()];
+    let second = AttachRequest { take_over_exited: true, ..writer("second") };
+    let same_process = AttachRequest { process: writer("first").process, ..second.clone() };
+    for request in [&second, &same_process] {
+        assert_eq!(leader.decide(request).unwrap(), Decision::Probe(keys.clone()));
+    }
+
+    let proven = AttachRequest { ended_processes: keys.clone(), ..second.clone() };
+    let other_kernel = rpc::ProcessId { scope: "other".into(), ..second.process.clone().unwrap() };
+    for refused in [
+        AttachRequest { running_processes: keys, ..same_process },
+        AttachRequest { process: Some(other_kernel), ..proven.clone() },
+        AttachRequest { process: None, ..proven.clone() },
+        AttachRequest { instance: "b".into(), ..proven.clone() },
+    ] {
+        assert_eq!(leader.run(&refused).unwrap_err().reason(), Reason::Attached, "{refused:?}");
+    }
+    let mode = rpc::AttachMode::ReadOnly.into();
+    leader.attach(&AttachRequest { mode, request: "reader".into(), ..second });
+    assert!(leader.world.state.attachments.contains(&first));
+    leader.attach(&proven);
+    assert!(!leader.world.state.attachments.contains(&first));
+}
+
+#[test]
 fn a_take_over_waits_until_the_holder_is_heard_or_counts_as_silent() {
     let mut leader = Leader::new();
     let first = leader.attach(&writer("first"));
