@@ -5,6 +5,7 @@ use std::{cell::RefCell, io::Write};
 use clap::ValueEnum;
 use comfy_table::Table;
 use serde::Serialize;
+use tidewater_proto::shell;
 
 use crate::{failure::Failure, units::ByteSize};
 
@@ -112,11 +113,16 @@ struct Document<'a, T> {
 #[derive(Serialize)]
 struct List<'a, T> {
     items: &'a [T],
+    #[serde(rename = "nextPageToken", skip_serializing_if = "str::is_empty")]
+    next_page_token: &'a str,
 }
 
-/// A result without fields.
+/// The result of a command that has no object to show.
 #[derive(Serialize)]
-struct Done {}
+struct Done {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed: Option<bool>,
+}
 
 impl Output {
     pub(crate) fn sizes(self) -> Sizes {
@@ -125,9 +131,18 @@ impl Output {
 
     /// Prints any number of items.
     pub(crate) fn list<T: Item>(self, items: &[T]) -> Result<(), Failure> {
+        self.page(items, "")
+    }
+
+    /// Prints one page of a list. The token is empty on the last page.
+    pub(crate) fn page<T: Item>(self, items: &[T], next_page_token: &str) -> Result<(), Failure> {
+        if self.format != Format::Json && !next_page_token.is_empty() {
+            let token = escaped(&shell::quoted(next_page_token));
+            eprintln!("note: more follow; continue with --page-token {token}");
+        }
         match self.format {
             Format::Table => self.table(items),
-            Format::Json => document(&format!("{}List", T::KIND), List { items }),
+            Format::Json => document(&format!("{}List", T::KIND), List { items, next_page_token }),
             Format::Jsonl => items.iter().try_for_each(|item| line(&compact(item)?)),
             Format::Name => items.iter().try_for_each(|item| line(&item.name())),
         }
@@ -160,10 +175,19 @@ impl Output {
 
     /// Reports success for a command with no result. Only the JSON formats print anything.
     pub(crate) fn done(self) -> Result<(), Failure> {
+        self.conclude(&Done { changed: None })
+    }
+
+    /// Like [`done`](Self::done), for a command that can be repeated.
+    pub(crate) fn done_with(self, changed: bool) -> Result<(), Failure> {
+        self.conclude(&Done { changed: Some(changed) })
+    }
+
+    fn conclude(self, done: &Done) -> Result<(), Failure> {
         match self.format {
             Format::Table | Format::Name => Ok(()),
-            Format::Json => document("Done", Done {}),
-            Format::Jsonl => line(&compact(&Done {})?),
+            Format::Json => document("Done", done),
+            Format::Jsonl => line(&compact(done)?),
         }
     }
 

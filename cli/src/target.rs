@@ -74,7 +74,7 @@ pub(crate) async fn explain(failure: Failure, endpoints: &[String]) -> Failure {
     {
         // The original message states whether the request may have taken effect.
         let message = format!("{removal} (the request failed with: {failure})");
-        return Failure { code: failure.code, message, hint: removal.hint };
+        return Failure { message, hint: removal.hint, ..failure };
     }
     name_endpoints(failure, endpoints)
 }

@@ -94,7 +94,7 @@ impl Known {
         if self.cluster.is_empty() {
             self.cluster = cluster.status(rpc::StatusRequest {}).await?.cluster;
         }
-        let volumes = cluster.list_volumes(rpc::ListVolumesRequest { trash: false }).await?.volumes;
+        let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
         for volume in volumes {
             let request = rpc::ListSegmentsRequest { volume: volume.id, ..Default::default() };
             let found = cluster.list_segments(request).await?;

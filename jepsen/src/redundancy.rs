@@ -47,7 +47,7 @@ async fn copies(cluster: &Cluster) -> Result<(u64, u64), MetaError> {
         let its = |server: &&rpc::Server| server.address.as_ref().map(|at| at.server);
         alive.iter().any(|server| server.alive && its(&server) == Some(member.server))
     };
-    let volumes = cluster.list_volumes(rpc::ListVolumesRequest { trash: false }).await?.volumes;
+    let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
     let mut there = 0;
     let mut wanted = 0;
     for volume in volumes {

@@ -20,7 +20,7 @@ const PIECE_BYTES: u32 = 1 << 20;
 
 /// Every placed segment.
 pub(crate) fn segments(cluster: &Cluster) -> anyhow::Result<Vec<rpc::Segment>> {
-    let list = cluster.control().list_volumes(rpc::ListVolumesRequest { trash: false });
+    let list = cluster.control().list_volumes(rpc::ListVolumesRequest::default());
     let volumes = cluster.block_on(list)?.volumes;
     let segments = volumes.iter().map(|volume| cluster.segments(volume.id));
     Ok(segments.collect::<Result<Vec<_>, _>>()?.concat())
@@ -56,7 +56,7 @@ pub(crate) struct PrimaryRotation(BTreeMap<(u64, u32), BTreeSet<u64>>);
 impl PrimaryRotation {
     /// Moves each segment's primary to a member that has not had a turn, then waits for full redundancy.
     pub(crate) fn rotate(&mut self, cluster: &mut Cluster, limit: Duration) -> anyhow::Result<()> {
-        let list = cluster.control().list_volumes(rpc::ListVolumesRequest { trash: false });
+        let list = cluster.control().list_volumes(rpc::ListVolumesRequest::default());
         for volume in cluster.block_on(list)?.volumes {
             for segment in cluster.segments(volume.id)? {
                 let led = self.0.entry((segment.volume, segment.index)).or_default();

@@ -159,6 +159,7 @@ impl Command {
             replicas,
             durability,
             keys: None,
+            labels: tidewater_proto::labels::Labels::new(),
         }))
     }
 

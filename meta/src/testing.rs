@@ -100,6 +100,7 @@ pub(crate) fn volume(name: &str, replicas: u8) -> CreateVolume {
         replicas,
         durability: Durability::Sync,
         keys: None,
+        labels: tidewater_proto::labels::Labels::new(),
     }
 }
 

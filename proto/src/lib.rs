@@ -10,12 +10,14 @@
 //! | [`snapshot`] | the snapshots and the origin of a segment |
 //! | [`erasure`] | the erasure-coded bases of a segment, and reports about them |
 //! | [`limits`] | the ranges and spellings of a volume's limits |
+//! | [`labels`] | the limits and syntax of a volume's labels |
 //! | [`entry`] | segment log entries |
 //! | [`coded`] | the map of a segment's erasure-coded chunks |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
 //! | [`reason`] | the reason codes of refusals |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
+//! | [`iscsi`] | the names of an iSCSI target's parts |
 //! | [`clock`] | the wall clock |
 //! | [`host_name`] | this host's name in the cluster |
 //! | [`aligned`] | pooled buffers for direct I/O |
@@ -41,12 +43,15 @@ pub mod health;
 pub mod host_name;
 pub mod ids;
 pub mod inherited;
+pub mod iscsi;
+pub mod labels;
 pub mod limits;
 pub mod lineage;
 pub mod locations;
 pub mod mount_table;
 pub mod net;
 pub mod numeric;
+#[cfg(feature = "server")]
 pub mod protection;
 pub mod read_ring;
 pub mod reason;
@@ -59,6 +64,7 @@ pub mod shell;
 pub mod snapshot;
 pub mod template;
 pub mod testing;
+pub mod thread;
 pub mod tiering;
 pub mod units;
 pub mod wire;
@@ -69,5 +75,28 @@ pub use wire::{convert, frame, header, peer};
 /// gRPC messages, clients and servers of the control plane.
 #[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
 pub mod rpc {
-    tonic::include_proto!("tidewater.v1");
+    #[cfg(not(feature = "server"))]
+    include!("../generated/clients.rs");
+    #[cfg(feature = "server")]
+    include!(concat!(env!("OUT_DIR"), "/clients.rs"));
+    #[cfg(feature = "server")]
+    include!(concat!(env!("OUT_DIR"), "/servers.rs"));
+}
+
+#[cfg(all(test, feature = "server"))]
+mod tests {
+    use std::{env, fs};
+
+    #[test]
+    fn generated_clients_are_current() {
+        let current = include_str!(concat!(env!("OUT_DIR"), "/clients.rs"));
+        let path = "generated/clients.rs";
+        if env::var_os("TIDEWATER_WRITE_GOLDEN").is_some() {
+            fs::write(path, current).unwrap();
+        }
+        assert!(
+            fs::read_to_string(path).unwrap() == current,
+            "proto/{path} is outdated; run `TIDEWATER_WRITE_GOLDEN=1 make test-only TEST=generated_clients`"
+        );
+    }
 }

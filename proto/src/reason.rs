@@ -15,6 +15,9 @@ macro_rules! reasons {
         }
 
         impl Reason {
+            /// Every reason.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
             /// The name in the protocol.
             pub fn name(self) -> &'static str {
                 match self {

@@ -213,8 +213,13 @@ async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
     let cloned = async |name: String| {
         let volume = "image".to_owned();
         let snapshot = "s".to_owned();
-        let request =
-            rpc::CloneSnapshotRequest { volume, snapshot, name: name.clone(), size_bytes: None };
+        let request = rpc::CloneSnapshotRequest {
+            volume,
+            snapshot,
+            name: name.clone(),
+            size_bytes: None,
+            ..Default::default()
+        };
         cluster.control().clone_snapshot(request).await?;
         anyhow::Ok(cluster.control().volume(&name).open(Open::exclusive()).await?)
     };

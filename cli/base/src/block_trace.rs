@@ -1,5 +1,7 @@
 //! Reads block traces: Tidewater's CSV, MSR Cambridge CSV, and fio's iolog versions 2 and 3, plain or gzipped.
 
+mod numbers;
+
 use std::{
     collections::{BTreeMap, HashSet},
     io::{self, Cursor, Read},
@@ -10,6 +12,8 @@ use tidewater_meta::predict::replay::{
     ReadError,
     text::{self, Row, Rows, SEPARATORS, quoted},
 };
+
+use self::numbers::Column;
 
 /// Bytes examined to recognise the format.
 const PREFIX_BYTES: u64 = 64 << 10;
@@ -42,6 +46,9 @@ pub enum TraceError {
         /// What is wrong with it.
         problem: String,
     },
+    /// Holds the column and the text of a number that has probably lost digits.
+    #[error("{0} appears to be rounded; save the trace with all digits of its numbers")]
+    Rounded(String),
     /// The trace has no reads or writes.
     #[error("the trace contains no reads or writes")]
     Empty,
@@ -101,7 +108,7 @@ fn recognise(line: &str) -> Option<Format> {
         _ => SEPARATORS.into_iter().find_map(|separator| {
             let row = Row::parse(line, separator)?;
             let is_msr = direction(row.cell(3)).is_some()
-                && [0, 2, 4, 5].iter().all(|&column| row.cell(column).parse::<u64>().is_ok());
+                && [0, 2, 4, 5].iter().all(|&column| numbers::parse(row.cell(column)).is_some());
             Some(Format::Csv(separator, header(&row).or(is_msr.then_some(Layout::Msr))?))
         }),
     }
@@ -166,7 +173,9 @@ fn parse(text: &str) -> Result<Vec<Request>, TraceError> {
             }
         }
     }
-    Ok(parser.requests)
+    let Parser { requests, times, offsets, lengths, .. } = parser;
+    let rounded = [times, offsets, lengths].into_iter().find_map(Column::rounded);
+    rounded.map_or(Ok(requests), |cell| Err(TraceError::Rounded(cell)))
 }
 
 #[derive(Default)]
@@ -177,14 +186,9 @@ struct Parser {
     accesses: u64,
     /// The clock of an iolog without timestamps.
     now_us: u64,
-}
-
-fn number(what: &str, text: &str) -> Result<u64, String> {
-    // Data-frame libraries may write an integer column as floating-point numbers, such as `4096.0`.
-    let digits = text.strip_suffix(".0").unwrap_or(text);
-    digits
-        .parse()
-        .map_err(|_| format!("{what} {} is not a whole number of at least 0", quoted(text)))
+    times: Column,
+    offsets: Column,
+    lengths: Column,
 }
 
 impl Parser {
@@ -196,7 +200,8 @@ impl Parser {
                     let found = found.map(|at| row.cell(at));
                     found.ok_or_else(|| format!("column {} is missing", COLUMNS[column]))
                 };
-                self.push(number("time", field(0)?)?, field(1)?, [field(2)?, field(3)?, field(4)?])
+                let time_us = self.times.read("time", field(0)?)?;
+                self.push(time_us, field(1)?, [field(2)?, field(3)?, field(4)?])
             }
             Layout::Msr if row.width() < 6 => {
                 Err("expected time, host, disk, type, offset and size".to_owned())
@@ -205,7 +210,7 @@ impl Parser {
                 let [time, host, disk, op, offset, length] =
                     [0, 1, 2, 3, 4, 5].map(|c| row.cell(c));
                 // MSR timestamps are Windows file times, in units of 100 ns.
-                let time_us = number("time", time)? / 10;
+                let time_us = self.times.read("time", time)? / 10;
                 self.push(time_us, &format!("{host},{disk}"), [op, offset, length])
             }
         }
@@ -214,13 +219,13 @@ impl Parser {
     fn iolog(&mut self, line: &str, has_times: bool) -> Result<(), String> {
         let mut words: Vec<_> = line.split_whitespace().collect();
         if has_times {
-            self.now_us = number("time", words.remove(0))?;
+            self.now_us = self.times.read("time", words.remove(0))?;
         }
         match words[..] {
             [_, .., "add" | "open" | "close" | "unlink"]
             | [_, .., "sync" | "datasync" | "sync_file_range" | "trim", _, _] => Ok(()),
             [_, .., "wait", micros, _] | [_, .., "wait", micros] => {
-                self.now_us = self.now_us.saturating_add(number("wait", micros)?);
+                self.now_us = self.now_us.saturating_add(self.times.read("wait", micros)?);
                 Ok(())
             }
             [ref file @ .., op, offset, length] if !file.is_empty() => {
@@ -240,8 +245,8 @@ impl Parser {
     ) -> Result<(), String> {
         let is_read =
             direction(op).ok_or_else(|| format!("{} is neither a read nor a write", quoted(op)))?;
-        let offset = number("offset", offset)?;
-        let bytes = number("length", length)?;
+        let offset = self.offsets.read("offset", offset)?;
+        let bytes = self.lengths.read("length", length)?;
         if offset > OFFSET_MAX || bytes > REQUEST_BYTES_MAX {
             return Err("the offset exceeds 1 EiB or the length exceeds 1 GiB".to_owned());
         }
@@ -276,13 +281,15 @@ mod tests {
 
     use super::*;
 
-    const SAME: [&str; 6] = [
+    const SAME: [&str; 8] = [
         "\u{feff}A title\r\nvolume;op;timestamp_us;offset_bytes;length_bytes\r\n\"a;1\";R;5;4096.0;512\r\n;;us;bytes;bytes\r\n\"a;2\";W;3005;0;8192",
         "timestamp_us,program,volume,op,offset_bytes,length_bytes\n5,p,a,R,4096,512\n3005,p,b,W,0,8192\n",
         "128166372000000000,web,0,Read,4096,512,9\r\n128166372000030000,web,1,Write,0,8192,9\r\n",
         "Timestamp,Hostname,DiskNumber,Type,Offset,Size,ResponseTime\n0,a,0,Read,4096,512,9\n30000,b,0,Write,0,8192,9",
         "fio version 2 iolog\n/a add\n/a open\n/a read 4096 512\n/a wait 2000 0\n/a b write 0 8192\n/a close\n",
         "fio version 3 iolog\n1 /a add\n10 /a read 4096 512\n20 /a sync 0 0\n30 /a sync_file_range 0 0\n3010 /b write 0 8192\n",
+        "timestamp_us,volume,op,offset_bytes,length_bytes\n0E+00,a,R,4.096E+03,5.12E+02\n3e3,b,W,0E+00,8.192E+03\n",
+        "1.28166372000000001E+17,web,0E+00,Read,4.096E+03,512,9\n1.28166372000030001E+17,web,1E+00,Write,0E+00,8192,9",
     ];
 
     #[test]
@@ -311,6 +318,7 @@ mod tests {
             ("9,p,a,R,18446744073709551615,1", "line 4: the offset exceeds"),
             (&"x".repeat(2 << 20), "line 4: the row exceeds 1 MiB"),
             ("#DIV/0!,p,a,R,0,1", "line 4: time"),
+            ("9,p,a,R,1.23457E+11,1", "offset \"1.23457E+11\" appears to be rounded"),
             ("9,p,a", "line 4: column op is missing"),
         ] {
             let error = read(format!("{}{line}", SAME[1]).as_bytes()).unwrap_err().to_string();

@@ -11,7 +11,11 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{HostNames, MetaArg, ServerArg, maintenance, upgrade};
+use super::{
+    HostNames, MetaArg, ServerArg, maintenance,
+    repeat::{Comparison, RepeatFlag},
+    upgrade,
+};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -58,6 +62,8 @@ pub(crate) enum Verb {
         /// Segment size; cannot be changed later
         #[arg(long, default_value = "1GiB")]
         segment_size: ByteSize,
+        #[command(flatten)]
+        repeat: RepeatFlag,
     },
     /// Show the cluster's identity, leader and progress
     Info,
@@ -111,7 +117,9 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Init { nodes, segment_size } => init(context, &nodes, segment_size.0).await,
+        Verb::Init { nodes, segment_size, repeat } => {
+            init(context, &nodes, segment_size.0, repeat).await
+        }
         Verb::Upgrade(verb) => upgrade::run(context, verb).await,
         Verb::Info => {
             let status = status(context).await?;
@@ -129,9 +137,11 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.list(&members)
         }
         Verb::AddMember { node } => {
+            let members = status(context).await?.nodes;
+            let was_voter = members.iter().any(|member| member.id == node.id && member.voter);
             let request = rpc::AddMetaNodeRequest { id: node.id, address: node.address };
             context.cluster.add_meta_node(request).await?;
-            context.output.done()
+            context.output.done_with(!was_voter)
         }
         Verb::RemoveMember { id } => {
             let id = id.resolve(context).await?;
@@ -153,7 +163,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Result<(), Failure> {
+async fn init(
+    context: &Context,
+    nodes: &[NodeArg],
+    segment_bytes: u64,
+    repeat: RepeatFlag,
+) -> Result<(), Failure> {
     if segment_bytes == 0
         || !segment_bytes.is_multiple_of(CHUNK_BYTES)
         || segment_bytes > SEGMENT_BYTES
@@ -174,8 +189,31 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
     let request = rpc::InitClusterRequest { nodes: nodes.collect(), segment_bytes };
     // If the node is still starting, do not fall back to the remembered members of a cluster that once had its address.
     let node = Cluster::builder().endpoints(context.cluster.endpoints()).single_node();
-    let reply = node.timeout(context.timeout).build()?.init_cluster(request).await?;
-    context.output.one(&InitView { cluster: reply.cluster, segment_bytes })
+    let node = node.timeout(context.timeout).build()?;
+    let find = async || initialised(&node, &request).await;
+    let create = async || Ok(node.init_cluster(request.clone()).await?.cluster);
+    let cluster = repeat.ensure(find, create).await?;
+    context.output.one(&cluster.map(|cluster| InitView { cluster, segment_bytes }))
+}
+
+/// Returns the id of the node's cluster, if it has one. Members that were added later are no difference.
+async fn initialised(
+    node: &Cluster,
+    request: &rpc::InitClusterRequest,
+) -> Result<Option<String>, Failure> {
+    let status = node.status(rpc::StatusRequest {}).await?;
+    if status.cluster.is_empty() {
+        return Ok(None);
+    }
+    let mut comparison = Comparison::default();
+    let sizes = [status.segment_bytes, request.segment_bytes].map(ByteSize);
+    comparison.require("--segment-size", &sizes[0], &sizes[1]);
+    for rpc::MetaNode { id, address, .. } in &request.nodes {
+        let found = status.nodes.iter().find(|member| member.id == *id).map(|own| &own.address);
+        comparison.require_optional(&format!("the address of node {id}"), found, Some(address));
+    }
+    comparison.finish(&format!("cluster {}", status.cluster))?;
+    Ok(Some(status.cluster))
 }
 
 /// Fetches the leader's status. Falls back to another node, which may be stale or no longer a member.

@@ -6,6 +6,7 @@ use serde::Serialize;
 use tidewater_client::keys::{Key, Secret, SecretKind};
 
 use crate::{
+    commands::repeat::{Comparison, RepeatFlag},
     failure::{Code, Failure},
     output::{item, or_dash, time},
 };
@@ -15,7 +16,7 @@ fn read(prefix: &str, kind: SecretKind, path: &Path) -> Result<Secret, Failure> 
     Secret::read(kind, path).map_err(|error| {
         let flag = if kind == SecretKind::KeyFile { "key" } else { "passphrase" };
         let message = format!("--{prefix}{flag}-file: {error}");
-        Failure { code: Code::Usage, message, hint: error.hint.map(str::to_owned) }
+        Failure { hint: error.hint.map(str::to_owned), ..Failure::new(Code::Usage, message) }
     })
 }
 
@@ -94,6 +95,8 @@ pub(crate) struct NewKeyArgs {
     /// Description that `key list` shows
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
+    #[command(flatten)]
+    pub(super) repeat: RepeatFlag,
 }
 
 impl NewKeyArgs {
@@ -105,6 +108,16 @@ impl NewKeyArgs {
 
     pub(super) fn label(&self) -> &str {
         self.label.as_deref().unwrap_or_default()
+    }
+
+    /// Compares the arguments with the key that their secret already opens.
+    pub(super) fn matching(&self, found: Option<Key>) -> Result<Option<Key>, Failure> {
+        if let Some((key, label)) = found.as_ref().zip(self.label.as_ref()) {
+            let mut comparison = Comparison::default();
+            comparison.require("--label", &format!("{:?}", key.label), &format!("{label:?}"));
+            comparison.finish(&format!("key {}", key.id))?;
+        }
+        Ok(found)
     }
 }
 

@@ -1,5 +1,6 @@
 //! `tidewater volume mount` and `unmount`, `snapshot mount`, and freezing for `snapshot create`.
 
+mod existing;
 mod process;
 mod scope;
 
@@ -20,14 +21,20 @@ use tidewater_mount::{
 };
 
 pub(super) use self::{
+    existing::Wanted,
     process::{SERVER_VARIABLE, launch, release_caller},
     scope::ScopeFlags,
 };
 use crate::{
-    commands::{Context, keys::KeyArgs, snapshot::Label},
+    commands::{
+        Context,
+        keys::KeyArgs,
+        repeat::{Changed, RepeatFlag},
+        snapshot::Label,
+    },
     failure::{Code, Failure},
     helper,
-    output::item,
+    output::{item, or_dash},
 };
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -53,12 +60,16 @@ pub(crate) struct DriverFlag {
 }
 
 impl DriverFlag {
-    /// Selects the driver, and checks that this process can use it.
-    pub(super) fn select(&self) -> Result<Driver, Error> {
-        Driver::select(self.driver.map(|name| match name {
+    pub(super) fn given(&self) -> Option<Driver> {
+        self.driver.map(|name| match name {
             DriverName::Nbd => Driver::Nbd,
             DriverName::Fuse => Driver::Fuse,
-        }))
+        })
+    }
+
+    /// Selects the driver, and checks that this process can use it.
+    pub(super) fn select(&self) -> Result<Driver, Error> {
+        Driver::select(self.given())
     }
 }
 
@@ -121,7 +132,7 @@ pub(super) struct BrowseFlags {
     #[arg(long, value_name = "OPTIONS")]
     mount_options: Option<String>,
     #[command(flatten)]
-    driver: DriverFlag,
+    pub(super) driver: DriverFlag,
 }
 
 impl BrowseFlags {
@@ -138,10 +149,12 @@ impl BrowseFlags {
 #[derive(Debug, clap::Args)]
 pub(super) struct ServerFlags {
     /// Stay in the foreground until the volume is unmounted or detached, which SIGTERM requests
-    #[arg(long)]
+    #[arg(long, conflicts_with = "if_not_exists")]
     foreground: bool,
     #[command(flatten)]
     key: KeyArgs,
+    #[command(flatten)]
+    pub(super) repeat: RepeatFlag,
 }
 
 /// Flags shared by `volume mount` and `volume device attach`.
@@ -245,8 +258,8 @@ struct MountView {
     partition: Option<u32>,
     #[serde(rename = "logicalVolume", skip_serializing_if = "Option::is_none")]
     logical_volume: Option<String>,
-    /// Process id of the server.
-    pid: u32,
+    /// Process id of the server. Null for an existing mount whose server is restarting or in another PID namespace.
+    pid: Option<u32>,
 }
 
 item! {
@@ -256,7 +269,7 @@ item! {
     "DIRECTORY" => self.directory,
     "DRIVER" => format!("{:?}", self.driver).to_lowercase(),
     "FORMATTED" => if self.formatted { "yes" } else { "no" },
-    "PID" => self.pid,
+    "PID" => or_dash(self.pid),
 }
 
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
@@ -266,7 +279,13 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
     // A snapshot may hold set-user-ID programs that have since been patched or removed.
     options.is_untrusted = args.name.contains('@');
     let request = args.serving.request(args.name, Some(args.directory));
-    serve_mount(context, &args.serving.server, request, &options).await
+    let driver = args.mounting.driver.given();
+    serve_mount(
+        context,
+        &args.serving.server,
+        Wanted { request: &request, options: &options, driver },
+    )
+    .await
 }
 
 pub(super) async fn mount_snapshot(context: &Context, args: SnapshotArgs) -> Result<(), Failure> {
@@ -274,7 +293,9 @@ pub(super) async fn mount_snapshot(context: &Context, args: SnapshotArgs) -> Res
     let mut request = Request::new(format!("{volume}@{name}"), Some(args.directory));
     request.read_only = true;
     let options = args.browsing.options().map_err(failed("mount", &request.volume))?;
-    serve_mount(context, &args.server, request, &options).await
+    let driver = args.browsing.driver.given();
+    serve_mount(context, &args.server, Wanted { request: &request, options: &options, driver })
+        .await
 }
 
 /// Lists the volume's other parts, unless the user has chosen the mounted one.
@@ -293,26 +314,26 @@ pub(super) fn note_partitions(mount: &Mount, options: &Options) {
 async fn serve_mount(
     context: &Context,
     flags: &ServerFlags,
-    request: Request,
-    options: &Options,
+    wanted: Wanted<'_>,
 ) -> Result<(), Failure> {
-    serve(context, flags, &ScopeFlags::default(), request, options, |server| {
-        let mount = server.describe();
-        note_partitions(&mount, options);
-        context.output.one(&MountView {
+    serve(context, flags, &ScopeFlags::default(), wanted, |mount, server| {
+        note_partitions(&mount, wanted.options);
+        let item = MountView {
             partition: mount.partition().map(|partition| partition.number),
             logical_volume: mount.logical_volume().map(|volume| volume.name.clone()),
             volume: mount.volume,
             directory: mount.directory.unwrap_or_default().display().to_string(),
             driver: mount.driver,
-            formatted: server.is_formatted(),
-            pid: std::process::id(),
-        })
+            formatted: server.is_some_and(Server::is_formatted),
+            pid: server.map_or(mount.server_pid, |_| Some(std::process::id())),
+        };
+        context.output.one(&Changed { item, changed: server.is_some() })
     })
     .await
 }
 
-/// Starts a server, prints the result with `show`, and leaves the server running in the background.
+/// Starts a server, prints the result with `show`, and leaves the server running in the background. `show` gets no server
+/// if `--if-not-exists` has found the mount.
 ///
 /// With `--foreground`, this process only waits, and another process is the server. The server is replaced after a crash or
 /// an upgrade, and a service manager would end the mount if its main process exited.
@@ -320,10 +341,10 @@ pub(super) async fn serve(
     context: &Context,
     flags: &ServerFlags,
     scope: &ScopeFlags,
-    mut request: Request,
-    options: &Options,
-    show: impl FnOnce(&Server) -> Result<(), Failure>,
+    wanted: Wanted<'_>,
+    show: impl FnOnce(Mount, Option<&Server>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let mut request = wanted.request.clone();
     let verb = if request.directory.is_some() { "mount" } else { "attach" };
     let volume = request.volume.clone();
     let failed = failed(verb, &volume);
@@ -335,7 +356,7 @@ pub(super) async fn serve(
     }
     request.secret = flags.key.inherited()?;
     crate::server::log::start_for_mount();
-    let server = Server::start(&context.cluster, &request, options).await.map_err(|error| {
+    let refused = |error| {
         let is_refused = request.read_only && matches!(error, Error::Open(_));
         match failed(error) {
             failure if is_refused && failure.code == Code::Conflict => failure.hint(
@@ -343,14 +364,21 @@ pub(super) async fn serve(
             ),
             failure => failure,
         }
-    })?;
+    };
+    let find = async || Ok(wanted.find(context).await?.map(|mount| (mount, None)));
+    let start = async || {
+        let started = Server::start(&context.cluster, &request, wanted.options).await;
+        started.map(|server| (server.describe(), Some(Box::new(server)))).map_err(refused)
+    };
+    let (mount, server) = flags.repeat.ensure(find, start).await?.item;
+    let Some(server) = server else { return show(mount, None) };
     // The device is in use now, so no failure may stop the server.
-    drop(show(&server));
+    drop(show(mount, Some(&server)));
     if let Some(caveat) = server.caveat() {
         drop(writeln!(io::stderr(), "warning: I/O will fail if the server dies: {caveat}"));
     }
     release_caller(flags.foreground);
-    match server.run().await {
+    match Box::pin(server.run()).await {
         // The waiting process reports the result.
         Err(_) if flags.foreground => Ok(()),
         result => result.map_err(failed),
@@ -381,7 +409,7 @@ pub(super) fn failed(verb: &str, volume: &str) -> impl Fn(Error) -> Failure {
         let message = error.describe(verb, volume);
         let hint = error.hint().to_owned();
         let failure = Failure::from(error);
-        Failure { code: failure.code, message, hint: failure.hint.or(Some(hint)) }
+        Failure { message, hint: failure.hint.or(Some(hint)), ..failure }
     }
 }
 

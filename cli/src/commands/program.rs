@@ -8,6 +8,7 @@ use super::{
     attach::AttachmentView,
     failover::program::{self as supervised, SupervisedView},
     node::TopologyView,
+    repeat::Changed,
     telemetry::profile,
     volume,
 };
@@ -64,14 +65,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let topology = rpc::Topology { region, zone, rack, host: host.clone() };
             let one = instance.map(|id| rpc::Instance { id, host, topology: Some(topology) });
             let instances = one.into_iter().collect();
+            let before = list(context).await?.into_iter().find(|program| program.name == name);
             let request = rpc::RegisterProgramRequest { name, instances };
             let program = context.cluster.register_program(request).await?;
             let volumes = volume::list(context, false).await?;
-            context.output.one(&ProgramView::new(
-                &program,
-                &volumes,
-                &supervised::list(context).await?,
-            ))
+            let item = ProgramView::new(&program, &volumes, &supervised::list(context).await?);
+            context.output.one(&Changed { item, changed: before != Some(program) })
         }
         Verb::List => {
             let programs = list(context).await?;

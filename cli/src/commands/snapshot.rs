@@ -6,14 +6,23 @@ use clap::Subcommand;
 use serde::Serialize;
 use tidewater_client::{Kind, MetaCode, Reason, SnapshotError};
 use tidewater_proto::rpc;
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    commands::{ConfirmArgs, Context, form, snapshot_group, volume},
+    commands::{
+        ConfirmArgs, Context, form,
+        labels::LabelArgs,
+        new_volume::Wanted,
+        repeat::{Comparison, RepeatFlag, optional},
+        snapshot_group, volume,
+    },
     failure::{Code, Failure},
     output::{item, time},
     progress::Progress,
     units::{ByteSize, Span},
 };
+
+const CREATION_POLL: Duration = Duration::from_millis(50);
 
 /// `VOLUME@NAME`. A volume name may contain `@`, but a snapshot name may not.
 #[derive(Clone, Debug)]
@@ -51,6 +60,8 @@ pub(crate) enum Verb {
         /// Write out and freeze the volumes' file systems meanwhile; each must be mounted on this host
         #[arg(long)]
         freeze: bool,
+        #[command(flatten)]
+        repeat: RepeatFlag,
     },
     /// List snapshots, oldest first
     List {
@@ -111,6 +122,10 @@ pub(crate) enum Verb {
         /// Size of the new volume, at least that of the snapshot
         #[arg(long, conflicts_with = "group")]
         size: Option<ByteSize>,
+        #[command(flatten)]
+        labels: LabelArgs,
+        #[command(flatten)]
+        repeat: RepeatFlag,
     },
     /// Take snapshots of one volume at one interval; see also `tidewater policy`
     #[command(subcommand)]
@@ -146,20 +161,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let output = context.output;
     match verb {
         Verb::Mount(args) => Box::pin(super::mount::mount_snapshot(context, args)).await,
-        Verb::Create { snapshots, freeze } => {
-            let name = snapshots[0].name.clone();
-            if snapshots.iter().any(|label| label.name != name) {
-                let message = "snapshots that are taken together must have the same name";
-                return Err(Failure::new(Code::Usage, message));
-            }
-            let volumes: Vec<_> = snapshots.into_iter().map(|label| label.volume).collect();
-            let frozen =
-                if freeze { super::mount::freeze(context, &volumes).await? } else { Vec::new() };
-            let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
-            let created = cluster.create_snapshot(request).await;
-            let thawed = super::mount::thaw(frozen);
-            list(context, created?)?;
-            thawed
+        Verb::Create { snapshots, freeze, repeat } => {
+            create(context, snapshots, freeze, repeat).await
         }
         Verb::List { volume } => {
             let request = rpc::ListSnapshotsRequest { volume: volume.unwrap_or_default() };
@@ -201,22 +204,107 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             roll_back(context, &targets, no_undo).await?;
             output.done()
         }
-        Verb::Clone { snapshot, name, group: true, .. } => {
-            snapshot_group::clone(context, snapshot.into(), name.as_deref()).await
+        Verb::Clone { snapshot, name, group: true, labels, .. } => {
+            let labels = labels.checked()?;
+            snapshot_group::clone(context, snapshot.into(), name.as_deref(), labels).await
         }
-        Verb::Clone { snapshot, name, size, group: false } => {
+        Verb::Clone { snapshot, name, size, group: false, labels, repeat } => {
             snapshot_group::note_others(cluster, snapshot.clone().into(), "clones").await;
-            let Label { volume, name: snapshot } = snapshot;
-            let name = name.unwrap_or_default();
-            let size_bytes = size.map(|size| size.0);
-            if let Some(size_bytes) = size_bytes {
-                volume::check_size(size_bytes)?;
-            }
-            let request = rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes };
-            volume::show(context, &cluster.clone_snapshot(request).await?)
+            let request = rpc::CloneSnapshotRequest {
+                volume: snapshot.volume,
+                snapshot: snapshot.name,
+                name: name.unwrap_or_default(),
+                size_bytes: size.map(|size| size.0),
+                labels: labels.checked()?,
+            };
+            clone(context, &request, repeat).await
         }
         Verb::Schedule(verb) => schedule(context, verb).await,
     }
+}
+
+async fn create(
+    context: &Context,
+    snapshots: Vec<Label>,
+    freeze: bool,
+    repeat: RepeatFlag,
+) -> Result<(), Failure> {
+    let name = snapshots[0].name.clone();
+    if snapshots.iter().any(|label| label.name != name) {
+        let message = "snapshots that are taken together must have the same name";
+        return Err(Failure::new(Code::Usage, message));
+    }
+    let volumes = snapshots.iter().map(|label| label.volume.clone()).collect();
+    let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
+    let mut thawed = Ok(());
+    let take = async || {
+        let frozen = if freeze {
+            super::mount::freeze(context, &request.volumes).await?
+        } else {
+            Vec::new()
+        };
+        let created = context.cluster.create_snapshot(request).await;
+        thawed = super::mount::thaw(frozen);
+        Ok(created?.snapshots)
+    };
+    let taken = repeat.ensure(async || find_group(context, &snapshots).await, take).await?;
+    context.output.list(&taken.each(SnapshotView::from))?;
+    thawed
+}
+
+/// Returns the snapshots if all of them exist, and were taken at one instant. Fails if only some exist.
+async fn find_group(
+    context: &Context,
+    labels: &[Label],
+) -> Result<Option<Vec<rpc::Snapshot>>, Failure> {
+    let cluster = &context.cluster;
+    let mut found = Vec::new();
+    let mut comparison = Comparison::default();
+    for label in labels {
+        let shown = format!("{}@{}", label.volume, label.name);
+        // Another command may be taking the snapshot.
+        let deadline = Instant::now() + context.timeout;
+        let snapshot = loop {
+            let snapshot = optional(cluster.get_snapshot(label.clone().into()).await)?;
+            let state = snapshot.as_ref().map(rpc::Snapshot::state);
+            if state != Some(rpc::SnapshotState::Creating) || Instant::now() >= deadline {
+                break snapshot;
+            }
+            sleep(CREATION_POLL).await;
+        };
+        let Some(snapshot) = snapshot else {
+            comparison.add(&shown, "missing", "present");
+            continue;
+        };
+        comparison.require(&shown, &state_name(&snapshot), &"ready");
+        if found.first().is_some_and(|first: &rpc::Snapshot| first.id != snapshot.id) {
+            comparison.add(&shown, "of another instant", "of the same");
+        }
+        found.push(snapshot);
+    }
+    let Some(first) = found.first() else { return Ok(None) };
+    comparison.finish(&format!("snapshot {}@{}", first.volume, first.name))?;
+    Ok(Some(found))
+}
+
+async fn clone(
+    context: &Context,
+    request: &rpc::CloneSnapshotRequest,
+    repeat: RepeatFlag,
+) -> Result<(), Failure> {
+    let cluster = &context.cluster;
+    if let Some(size_bytes) = request.size_bytes {
+        volume::check_size(size_bytes)?;
+    }
+    let wanted = Wanted {
+        size_bytes: request.size_bytes,
+        parent: Some(format!("{}@{}", request.volume, request.snapshot)),
+        labels: request.labels.clone(),
+        ..Wanted::default()
+    };
+    let create = async || Ok(cluster.clone_snapshot(request.clone()).await?);
+    let clone = repeat.ensure(async || wanted.find(cluster, &request.name).await, create).await?;
+    context.output.one(&clone.map(|clone| volume::VolumeView::from(&clone)))
 }
 
 /// Looks up the snapshot that the user is about to confirm.
@@ -334,13 +422,17 @@ struct SnapshotView {
     clones: Vec<String>,
 }
 
+fn state_name(snapshot: &rpc::Snapshot) -> &'static str {
+    match snapshot.state() {
+        rpc::SnapshotState::Ready => "ready",
+        rpc::SnapshotState::Creating => "creating",
+        rpc::SnapshotState::Incomplete => "incomplete",
+    }
+}
+
 impl From<rpc::Snapshot> for SnapshotView {
     fn from(snapshot: rpc::Snapshot) -> Self {
-        let state = match snapshot.state() {
-            rpc::SnapshotState::Ready => "ready",
-            rpc::SnapshotState::Creating => "creating",
-            rpc::SnapshotState::Incomplete => "incomplete",
-        };
+        let state = state_name(&snapshot);
         let created = time(snapshot.created_ms);
         let rpc::Snapshot {
             id, volume, name, size_bytes, scheduled, policy, owner, clones, ..

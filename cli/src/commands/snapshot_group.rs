@@ -3,9 +3,10 @@
 use std::collections::{BTreeSet, HashMap};
 
 use tidewater_client::{Cluster, rpc};
+use tidewater_proto::labels::Labels;
 
 use crate::{
-    commands::{Context, volume},
+    commands::{Context, new_volume::Wanted, repeat::Changed, volume},
     failure::{Code, Failure},
     output::escaped,
 };
@@ -28,10 +29,12 @@ pub(super) async fn note_others(cluster: &Cluster, snapshot: rpc::SnapshotReques
     }
 }
 
+/// The leader accepts a repeated request, so this needs no `--if-not-exists`.
 pub(super) async fn clone(
     context: &Context,
     snapshot: rpc::SnapshotRequest,
     pattern: Option<&str>,
+    labels: Labels,
 ) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let pattern = pattern.unwrap_or(DEFAULT_PATTERN);
@@ -46,12 +49,19 @@ pub(super) async fn clone(
         .collect();
     let clones: BTreeSet<_> = names.values().cloned().collect();
     let snapshot_id = group.first().map_or(0, |one| one.id);
-    cluster.clone_snapshot_group(rpc::CloneGroupRequest { snapshot_id, names }).await?;
+    let mut changed = false;
+    for one in &group {
+        let parent = Some(format!("{}@{}", one.volume, one.name));
+        let wanted = Wanted { parent, labels: labels.clone(), ..Wanted::default() };
+        changed |= wanted.find(cluster, &names[&one.volume_id]).await?.is_none();
+    }
+    cluster.clone_snapshot_group(rpc::CloneGroupRequest { snapshot_id, names, labels }).await?;
 
     let mut views = Vec::new();
     let mut policies = BTreeSet::new();
     for name in clones {
-        views.push(volume::VolumeView::from(&volume::get(context, &name).await?));
+        let item = volume::VolumeView::from(&volume::get(context, &name).await?);
+        views.push(Changed { item, changed });
         let covering = cluster.list_policies(rpc::ListPoliciesRequest { volume: name }).await?;
         policies.extend(covering.policies.into_iter().map(|policy| policy.name));
     }

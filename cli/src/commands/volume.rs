@@ -1,5 +1,6 @@
 //! `tidewater volume`: volumes, their map and the trash.
 
+mod create;
 mod key;
 mod rename;
 mod usage;
@@ -10,6 +11,7 @@ use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, VOLUME_BYTES_MAX},
+    labels::Labels,
     rpc,
     units::counted,
 };
@@ -20,13 +22,15 @@ use crate::{
         attach::AttachmentView,
         erasure::{self, CodingView},
         health,
-        keys::KeyArgs,
+        labels::{self, LabelArgs, ListArgs},
         limits::{LimitArgs, LimitsView},
         migration::PinView,
-        node, segment,
+        node,
+        repeat::Changed,
+        segment,
     },
     failure::{Code, Failure},
-    output::{Format, Item, Sizes, line, time},
+    output::{Format, Item, Sizes, escaped, line, time},
     units::{BadUnit, ByteSize, Span},
 };
 
@@ -71,30 +75,13 @@ const KEEP_MIN: Duration = Duration::from_mins(1);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Create a thin-provisioned volume
-    #[command(group(clap::ArgGroup::new("setting").multiple(true)))]
-    Create {
-        /// Volume name; may contain "/"
-        name: String,
-        /// Volume size: a multiple of 4KiB, at most 64TiB
-        #[arg(long)]
-        size: ByteSize,
-        /// Replicas per segment (default: the cluster's, usually 3)
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
-        replicas: Option<u32>,
-        /// When writes are acknowledged
-        #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
-        durability: DurabilityArg,
-        #[command(flatten)]
-        limits: LimitArgs,
-        #[command(flatten)]
-        key: KeyArgs,
-    },
+    Create(create::Args),
     /// Create a volume from a raw, qcow2 or vmdk image
     Import(super::image::import::Args),
     /// Write a volume or a snapshot to a raw, qcow2 or vmdk image
     Export(super::image::export::Args),
     /// List the volumes with their health and used space
-    List,
+    List(ListArgs),
     /// Show a volume, its attachments and its health findings
     Show {
         /// Volume name
@@ -107,8 +94,8 @@ pub(crate) enum Verb {
         /// New size, or +SIZE to add to the present size; volumes cannot shrink
         size: NewSize,
     },
-    /// Change a volume's settings
-    #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
+    /// Change a volume's settings or labels
+    #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true).arg("labels")))]
     Set {
         /// Volume name
         name: String,
@@ -119,6 +106,11 @@ pub(crate) enum Verb {
         coding: erasure::PolicyArgs,
         #[command(flatten)]
         limits: LimitArgs,
+        #[command(flatten)]
+        labels: LabelArgs,
+        /// Remove the label with this key; may be repeated
+        #[arg(long, group = "setting", value_name = "KEY", value_parser = labels::parse_key)]
+        remove_label: Vec<String>,
     },
     /// Erasure-code all of a volume's data while it stays in use
     Encode(erasure::EncodeArgs),
@@ -185,7 +177,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashVerb {
     /// List the trash
-    List,
+    List(ListArgs),
     /// Restore a deleted volume
     Restore {
         /// Volume id, from `trash list`
@@ -228,13 +220,15 @@ impl Verb {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Create { name, size, replicas, durability, limits, key } => {
-            // With 0, the leader applies the cluster's default.
-            let replicas = replicas.unwrap_or_default();
-            Box::pin(create(context, name, size.0, replicas, durability, &limits, &key)).await
-        }
-        Verb::Set { name, replicas, coding, limits } => {
-            set(context, &name, replicas, &coding, &limits).await
+        Verb::Create(args) => Box::pin(create::run(context, args)).await,
+        Verb::Set { name, replicas, coding, limits, labels, remove_label } => {
+            let labels = rpc::SetVolumeLabelsRequest {
+                volume: name.clone(),
+                volume_id: 0,
+                set: labels.checked()?,
+                remove: remove_label,
+            };
+            set(context, &name, replicas, &coding, &limits, labels).await
         }
         Verb::Import(args) => Box::pin(super::image::import::run(context, args)).await,
         Verb::Export(args) => Box::pin(super::image::export::run(context, args)).await,
@@ -248,7 +242,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             show(context, &get(context, &name).await?)
         }
         Verb::Flatten { name } => super::snapshot::flatten(context, &name).await,
-        Verb::List => health::volumes::list(context).await,
+        Verb::List(args) => health::volumes::list(context, args).await,
         Verb::Show { name } => {
             let view = with_coding(context, &name).await?;
             health::volumes::show(context, &view).await?;
@@ -275,6 +269,11 @@ pub(super) fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failur
     context.output.one(&VolumeView::from(volume))
 }
 
+/// Prints the volume that a command has created, or has found to exist.
+pub(super) fn show_new(context: &Context, volume: Changed<&rpc::Volume>) -> Result<(), Failure> {
+    context.output.one(&volume.map(VolumeView::from))
+}
+
 async fn with_coding(context: &Context, name: &str) -> Result<VolumeView, Failure> {
     let volume = get(context, name).await?;
     let erasure = erasure::views(context, name).await?.pop();
@@ -286,11 +285,15 @@ pub(crate) async fn document(context: &Context, name: &str) -> Result<serde_json
     Ok(serde_json::to_value(with_coding(context, name).await?).map_err(anyhow::Error::from)?)
 }
 
-/// In table output, prints the volume's encryption, limits, placement pin and erasure-coding status after its row.
+/// In table output, prints the volume's labels, encryption, limits, placement pin and erasure-coding status after its row.
 fn show_settings(context: &Context, view: VolumeView) -> Result<(), Failure> {
     let name = &view.name;
     if context.output.format != Format::Table {
         return Ok(());
+    }
+    for (index, (key, value)) in view.labels.iter().enumerate() {
+        let gap = if index == 0 { "\n" } else { "" };
+        line(&format!("{gap}label {key}={}", escaped(value)))?;
     }
     if view.encrypted {
         line(&format!("\nencrypted; `tidewater volume key list {name}` shows its keys"))?;
@@ -314,20 +317,28 @@ async fn set(
     replicas: Option<u32>,
     coding: &erasure::PolicyArgs,
     limits: &LimitArgs,
+    labels: rpc::SetVolumeLabelsRequest,
 ) -> Result<(), Failure> {
-    let changes = limits.changes();
-    let sets_redundancy = replicas.is_some() || coding.is_given();
+    let mut done = Vec::new();
+    let warn = |done: &[&str]| {
+        if !done.is_empty() {
+            eprintln!("warning: changed only the {} of volume {name:?}", done.join(" and "));
+        }
+    };
     // Redundancy goes first, because its change is far more likely to be refused.
-    if sets_redundancy {
+    if replicas.is_some() || coding.is_given() {
         erasure::set_redundancy(context, name, replicas, coding).await?;
+        done.push("redundancy");
     }
+    if !labels.set.is_empty() || !labels.remove.is_empty() {
+        context.cluster.set_volume_labels(labels).await.inspect_err(|_| warn(&done))?;
+        done.push("labels");
+    }
+    let changes = limits.changes();
     if !changes.is_empty() {
         let request = rpc::SetVolumeLimitsRequest { volume: name.to_owned(), changes };
         let changed = context.cluster.set_volume_limits(request).await;
-        if changed.is_err() && sets_redundancy {
-            eprintln!("warning: only the redundancy of volume {name:?} was changed");
-        }
-        limits.warn_of_idle_burst(&changed?);
+        limits.warn_of_idle_burst(&changed.inspect_err(|_| warn(&done))?);
     }
     if let Some(replicas) = replicas {
         warn_of_few_hosts(context, replicas).await;
@@ -344,29 +355,6 @@ pub(super) fn check_size(bytes: u64) -> Result<(), Failure> {
             .hint("the size must be a multiple of 4KiB, from 4KiB to 64TiB"));
     }
     Ok(())
-}
-
-async fn create(
-    context: &Context,
-    name: String,
-    size_bytes: u64,
-    replicas: u32,
-    durability: DurabilityArg,
-    limits: &LimitArgs,
-    key: &KeyArgs,
-) -> Result<(), Failure> {
-    check_size(size_bytes)?;
-    let durability = rpc::Durability::from(durability);
-    let request =
-        rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
-    let mut changes = limits.changes();
-    changes.retain(|change| change.value.is_some());
-    let secret = key.secret()?;
-    let volume = context.cluster.create_volume_with(request, changes, secret.as_ref()).await?;
-    warn_of_few_hosts(context, volume.replicas).await;
-    limits.warn_of_idle_burst(&volume);
-    show(context, &volume)?;
-    show_settings(context, VolumeView::from(&volume))
 }
 
 /// Warns if placement cannot give the volume all its replicas. The volume is valid, since servers may join later.
@@ -437,9 +425,10 @@ async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failu
 
 async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
     match verb {
-        TrashVerb::List => {
-            let volumes = list(context, true).await?;
-            context.output.list(&volumes.iter().map(VolumeView::from).collect::<Vec<_>>())
+        TrashVerb::List(args) => {
+            let page = args.fetch(context, true).await?;
+            let views: Vec<_> = page.volumes.iter().map(VolumeView::from).collect();
+            context.output.page(&views, &page.next_page_token)
         }
         TrashVerb::Restore { id: VolumeArg(id), name } => {
             let name = match name {
@@ -477,7 +466,7 @@ async fn in_trash(context: &Context, id: u64) -> Result<rpc::Volume, Failure> {
 
 /// All volumes, or all in the trash.
 pub(crate) async fn list(context: &Context, trash: bool) -> Result<Vec<rpc::Volume>, Failure> {
-    let request = rpc::ListVolumesRequest { trash };
+    let request = rpc::ListVolumesRequest { trash, ..Default::default() };
     Ok(context.cluster.list_volumes(request).await?.volumes)
 }
 
@@ -511,6 +500,8 @@ pub(super) struct VolumeView {
     pin: Option<PinView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<LimitsView>,
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    labels: Labels,
     attachments: Vec<AttachmentView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     erasure: Option<CodingView>,
@@ -533,6 +524,7 @@ impl From<&rpc::Volume> for VolumeView {
             encrypted: !v.master_id.is_empty(),
             pin: v.pin.as_ref().map(PinView::from),
             limits: LimitsView::of(v),
+            labels: v.labels.clone(),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),
             erasure: None,
         }

@@ -79,7 +79,6 @@ interface Decision {
   id: number;
   volume: string;
   state: string;
-  progress: string;
   reason: string;
   createdMs: number;
   peakMs: number;
@@ -201,6 +200,7 @@ interface Volume {
   encrypted?: boolean;
   pin?: object;
   limits?: Limits;
+  labels?: Record<string, string>;
   erasure?: { scheme: string | null; state: string; codedBytes: number; savedBytes: number };
 }
 
@@ -257,6 +257,19 @@ interface Snapshot {
   policy?: string;
   clones: string[];
 }
+interface IscsiTarget {
+  name: string;
+  iqn: string;
+  volume: string;
+  program: string;
+  phase: string;
+  activeInstance: string;
+  status: string;
+  portals: string[];
+  reservedBy: string;
+  sessions: { initiator: string; address: string; portal: string; readBytes: number; writtenBytes: number }[];
+}
+
 interface ProgramRow {
   name: string;
   volumes: string[];
@@ -447,6 +460,7 @@ interface Views {
   "volume-page": Page<VolumeRow>;
   "volume-detail": VolumeDetail;
   "program-page": Page<ProgramRow>;
+  iscsi: { items: IscsiTarget[] };
   "event-page": Page<AuditEvent & { timeMs: number }>;
   standbys: List<Supervised>;
   planner: Planner;

@@ -294,7 +294,8 @@ fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
     // The field has kept the focus through the refresh.
     browser.press("x");
     browser.await_text("main", &["Nothing matches “K-2x”"]);
-    session.visit("volumes/disk-07", &["of 8 MiB", "volume-created"]);
+    crate::telemetry::ok(&cluster, "volume set disk-07 --label owner=<b>db</b>");
+    session.visit("volumes/disk-07", &["of 8 MiB", "volume-created", "Labels", "owner=<b>db</b>"]);
 
     // A new load of this page has no request under way that could start another.
     browser.open("about:blank");

@@ -42,7 +42,7 @@ fn ask(channel: &Channel, name: &str) -> Answers {
         });
         let mut client = MetaClient::new(channel.clone());
         answers.spawn(async move {
-            let listed = client.list_volumes(rpc::ListVolumesRequest { trash: false }).await;
+            let listed = client.list_volumes(rpc::ListVolumesRequest::default()).await;
             let named =
                 |reply: &rpc::ListVolumesReply| reply.volumes.iter().any(|v| v.name == name);
             ("list-volumes", listed.map(|reply| named(reply.get_ref())))

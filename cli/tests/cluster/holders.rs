@@ -246,7 +246,13 @@ fn thousands_of_clones_of_one_image_are_open_and_read() {
     let names: Vec<_> = (0..count).map(|number| format!("vm{number}")).collect();
     for name in &names {
         let [volume, snapshot, name] = ["image", "s", name.as_str()].map(str::to_owned);
-        let request = rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes: None };
+        let request = rpc::CloneSnapshotRequest {
+            volume,
+            snapshot,
+            name,
+            size_bytes: None,
+            ..Default::default()
+        };
         cluster.block_on(cluster.control().clone_snapshot(request)).unwrap();
     }
     for names in names.chunks(PER_GATEWAY) {

@@ -294,5 +294,6 @@ fn the_commands_of_the_guide_run_and_a_program_cannot_raise_its_limit() {
         |command| run(&cluster, &format!("{command} --tls-dir {}", tls_directory("db")));
     let denied = as_program("volume set prod/db-01 --iops-limit none");
     assert!(denied.stderr.contains("admin"), "{}", denied.stderr);
+    assert_eq!(denied.error()["reason"], "denied");
     assert_eq!(as_program("volume show prod/db-01").expect_code(0).json()["limits"]["iops"], 5_000);
 }

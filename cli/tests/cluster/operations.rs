@@ -171,6 +171,7 @@ fn every_guide_section_with_commands_is_run() {
         if [REPLAY, crate::disk_images::SECTION].contains(&title.as_str())
             || STANDBY_SECTIONS.contains(&title.as_str())
             || BACKUP_SECTIONS.contains(&title.as_str())
+            || crate::labels::GUIDE.contains(&title.as_str())
         {
             continue;
         }
@@ -199,9 +200,11 @@ fn every_guide_section_with_commands_is_run() {
         let is_run = is_run || crate::setup::TWO_HOSTS_GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::disk_images::MOVING_IN.contains(&title.as_str());
         let is_run = is_run || title == crate::webhooks::GUIDE;
+        let is_run = is_run || crate::libraries::GUIDE.contains(&title.as_str());
         let is_run = is_run || title == crate::quota::GUIDE;
         let is_run = is_run || crate::backup::live::GUIDE.contains(&title.as_str());
         let is_run = is_run || title == crate::boot::SECTION;
+        let is_run = is_run || crate::iscsi::SECTIONS.contains(&title.as_str());
         let is_run = is_run || crate::failover::SECTIONS.contains(&title.as_str());
         assert!(is_run, "no test runs the commands of {title:?}");
     }

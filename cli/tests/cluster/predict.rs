@@ -137,9 +137,8 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     assert!(fixture.migrations().is_empty() && !fixture.is_on_fast_server());
 
     // Auto mode is on only between peaks, so that the move cannot be a reaction to one.
-    let is_started = |list: &Value| {
-        list["items"].as_array().unwrap().iter().any(|d| d["state"] == "started" && d["bytes"] != 0)
-    };
+    let is_started =
+        |list: &Value| list["items"].as_array().unwrap().iter().any(|d| !d["migration"].is_null());
     let last_day = fixture.load.step() / 30 + 15;
     while !is_started(&fixture.ok("decision list")) {
         let step = fixture.load.step();
@@ -148,7 +147,7 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
         contention::set_mode(&fixture.cluster, mode, false).unwrap();
         std::thread::sleep(STEP / 2);
     }
-    let id = fixture.await_decision(shadowed, "started", "predicted");
+    let id = fixture.await_decision(shadowed, "done", "predicted");
     let explain = format!("explain decision {id}");
     let explained = fixture.await_output(&explain, |shown| !shown["realisedGainSeconds"].is_null());
     assert_eq!(explained["migrationState"], "done", "{explained:#}");

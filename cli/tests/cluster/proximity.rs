@@ -153,8 +153,7 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
         text.contains("round trip from host h2") && text.contains("-> 0.05 ms (assumed)"),
         "{text}"
     );
-    prints(&cluster, &explain, |shown| shown["state"] == "started" && shown["progress"] == "done")
-        .unwrap();
+    prints(&cluster, &explain, |shown| shown["state"] == "done").unwrap();
 }
 
 #[test]

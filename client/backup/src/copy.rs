@@ -115,6 +115,7 @@ async fn copy(
         volume_id: snapshot.volume_id,
         replicas: volume.replicas,
         flush_durability: volume.durability() == rpc::Durability::Flush,
+        labels: volume.labels.clone(),
         snapshot: snapshot.name.clone(),
         snapshot_id: snapshot.id,
         snapshot_ms: snapshot.created_ms,

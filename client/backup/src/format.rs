@@ -35,6 +35,9 @@ pub struct Source {
     pub replicas: u32,
     /// The volume's durability is `flush` instead of `sync`.
     pub flush_durability: bool,
+    /// The volume's labels when the backup began.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The snapshot's name.
     pub snapshot: String,
     /// An index in the cluster's log, and so higher for a later snapshot of any volume.

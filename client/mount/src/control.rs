@@ -33,7 +33,7 @@ use crate::{
     options::Driver,
     partition::{LogicalVolume, Partition},
     registry::{CLOSED, Entry, Record, Role, file},
-    request::Holder,
+    request::{Holder, Request},
     target::{self, Source, Target, mounted_device, open, run, tool},
 };
 
@@ -240,6 +240,37 @@ impl Mount {
     /// The path of the device's [link](crate::Request::link), if it has one.
     pub fn link(&self) -> Option<&Path> {
         self.record.link.as_deref()
+    }
+
+    /// The options that were given for mount(8).
+    pub fn mount_options(&self) -> Option<&str> {
+        self.record.target.usage.options.as_deref()
+    }
+
+    /// Whether the raw device shows its partitions.
+    pub fn shows_partitions(&self) -> bool {
+        self.record.target.usage.is_scanned
+    }
+
+    /// Whether the name is that of a snapshot or a backup.
+    pub fn is_snapshot(&self) -> bool {
+        self.read_only && self.volume.contains('@')
+    }
+
+    /// The parts of the original request that remain in effect.
+    pub fn request(&self) -> Request {
+        let record = self.record.clone();
+        Request {
+            read_only: self.read_only,
+            is_movable: record.is_movable,
+            waits_for_space: record.waits_for_space,
+            link: record.link,
+            detach_idle: record.detach_idle,
+            keep_while_locked: record.keep_while_locked,
+            holder: record.holder,
+            threads: record.threads,
+            ..Request::new(record.volume, self.directory.clone())
+        }
     }
 
     /// Waits until the NBD driver is not resizing the device, and blocks further resizes until the returned lock is dropped.

@@ -37,10 +37,9 @@ pub async fn reuse(
         mount = Mount::new(&mount.entry, &mount.record);
     }
     let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
-    if mount.state != ServerState::Lost && is_current(cluster, &mount).await.map_err(failed)? {
+    if mount.state != ServerState::Lost && mount.is_current(cluster).await.map_err(failed)? {
         // A snapshot is read-only whatever the request says.
-        let is_snapshot = mount.read_only && request.volume.contains('@');
-        if mount.read_only != request.read_only && !is_snapshot {
+        if mount.read_only != request.read_only && !mount.is_snapshot() {
             return Err(Error::LinkTaken(path.to_path_buf()));
         }
         let is_linked =
@@ -66,17 +65,19 @@ pub fn linked_at(path: &Path) -> Result<Option<Mount>> {
     Ok(list()?.into_iter().find(|mount| mount.link() == Some(&path)))
 }
 
-/// Whether the device is still attached to the volume that now has the recorded name. This asks the cluster, because an idle
-/// server learns only after some seconds that its attachment has ended.
-async fn is_current(cluster: &Cluster, mount: &Mount) -> Result<bool, MetaError> {
-    let session = || mount.entry.text(file::SESSION).and_then(|id| id.parse::<u64>().ok());
-    let before = session();
-    let Some(volume) = find_volume(cluster, &mount.volume).await? else { return Ok(false) };
-    let is_attached = volume.attachments.iter().any(|held| Some(held.session) == before);
-    // A new server continues the attachment under a new session.
-    let is_resuming = Mount::new(&mount.entry, &mount.record).state == ServerState::Resuming;
-    let has_restarted = is_resuming || session() != before;
-    Ok(volume.id == mount.record.volume_id && (is_attached || has_restarted))
+impl Mount {
+    /// Whether the device is still attached to the volume that now has the recorded name. This asks the cluster, because an idle
+    /// server learns only after some seconds that its attachment has ended.
+    pub async fn is_current(&self, cluster: &Cluster) -> Result<bool, MetaError> {
+        let session = || self.entry.text(file::SESSION).and_then(|id| id.parse::<u64>().ok());
+        let before = session();
+        let Some(volume) = find_volume(cluster, &self.volume).await? else { return Ok(false) };
+        let is_attached = volume.attachments.iter().any(|held| Some(held.session) == before);
+        // A new server continues the attachment under a new session.
+        let is_resuming = Mount::new(&self.entry, &self.record).state == ServerState::Resuming;
+        let has_restarted = is_resuming || session() != before;
+        Ok(volume.id == self.record.volume_id && (is_attached || has_restarted))
+    }
 }
 
 /// Looks up a volume by its name, or by `VOLUME@SNAPSHOT`.

@@ -9,6 +9,7 @@ use super::{
     Cluster,
     jobs::{Reporter, call, refused_finish, session_of},
     snapshot::SnapshotError,
+    volumes::ignored_by_older_leader,
 };
 use crate::{BlockDeviceExt as _, Open, Volume, keys::Encryption};
 
@@ -18,6 +19,7 @@ fn temporary_name(name: &str) -> String {
     format!("{start}.restoring-{:08x}", rand::random::<u32>())
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Creates a volume under a temporary name, has `fill` write to it, and then gives it its name. Returns the
     /// volume, which keeps the temporary name if another volume has taken the final one meanwhile.
@@ -52,10 +54,14 @@ impl Cluster {
     ) -> Result<rpc::Volume, E> {
         let temporary_name = temporary_name(&request.name);
         let (keys, access) = encryption.prepare().await;
+        let labels = request.labels.clone();
         let begin =
             rpc::BeginImportRequest { volume: Some(request), temporary_name, data_bytes, keys };
         let temporary = call!(self, begin_import, begin).await.map_err(SnapshotError::from)?;
         let import = async {
+            if temporary.labels != labels {
+                return Err(SnapshotError::from(ignored_by_older_leader("labels")).into());
+            }
             let writer = Open { access, ..self.job_writer("restore") };
             let opened = self.volume(&temporary.name).open(writer);
             let volume = opened.await.map_err(SnapshotError::from)?;

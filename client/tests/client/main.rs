@@ -2,6 +2,7 @@
 
 mod fake;
 mod gateway;
+mod listing;
 mod nbd_fuzz;
 mod raw;
 mod tools;

@@ -200,6 +200,7 @@ fn a_clone_reroutes_its_parent_and_shares_its_health() {
         snapshot: "s".into(),
         name: "c".into(),
         size_bytes: None,
+        ..Default::default()
     };
     let clone = cluster.block_on(control.clone_snapshot(clone)).expect("cloned").id;
     let gateway = stage.cluster.add_gateway(&[ExportSpec::exclusive("c")]).expect("starts");

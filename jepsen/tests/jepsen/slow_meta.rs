@@ -71,6 +71,7 @@ fn volumes_are_created_while_every_sync_takes_150_ms() {
             size_bytes: 4096,
             replicas: 1,
             durability: Durability::Sync.into(),
+            ..Default::default()
         };
         // Concurrent clients keep a sync in progress at all times.
         let client = |client: u32| async move {

@@ -38,6 +38,7 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::VolumeUnpinned, "", "Unpinned volume {name}"),
     (Kind::ReplicasChanged, "from {old} to {replicas} replicas", "Changed volume {name} from {old} to {replicas}"),
     (Kind::LimitsChanged, "{settings}", "Changed the settings of volume {name} to: {settings}"),
+    (Kind::LabelsChanged, "{changes}", "Changed the labels of volume {name}: {changes}"),
     (Kind::KeysChanged, "{keys}", "Volume {name} now has {keys}"),
     (Kind::Attached, "{} incoming", "Attached {volumes} for a handover"),
     (Kind::Attached, "{} exclusive {}", "Attached {volumes} exclusively"),

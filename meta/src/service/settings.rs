@@ -67,13 +67,16 @@ async fn get_settings(
         taken_ms: consensus.wall_ms(),
         fingerprint,
         contents: (fingerprint != request.fingerprint).then_some(contents),
+        last_volume_id,
     })
 }
 
 fn list_volumes(state: &ClusterState) -> Vec<rpc::ListedVolume> {
     let policies = state.policies.protection.rows.values();
     let of_policies = policies.flat_map(|policy| groups::of(state, policy, &state.covered(policy)));
-    let of_programs = state.failover.programs.values().map(|program| program.volumes.clone());
+    let programs = state.failover.programs.iter();
+    let programs = programs.filter(|(name, row)| state.iscsi_target(name, row).is_none());
+    let of_programs = programs.map(|(_, row)| row.volumes.clone());
     let grouped: BTreeSet<_> =
         of_policies.chain(of_programs).filter(|group| group.len() > 1).flatten().collect();
     let pin = |id: VolumeId| match state.migrations.homes.get(&id) {
@@ -139,6 +142,7 @@ fn decode(kind: &str, text: &str) -> Result<Value, Rejected> {
         Value::Policy(settings) => {
             Zone::named(&settings.time_zone).map_err(Rejected::invalid)?;
         }
+        Value::VolumeLabels(own) => drop(super::labels::checked(own.clone())?),
         Value::VolumeLimits(own) => {
             let changes = own.changes().into_iter();
             let changes =

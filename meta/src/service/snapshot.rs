@@ -94,6 +94,12 @@ pub(super) async fn take(
     temporary: bool,
 ) -> Reply<rpc::ListSnapshotsReply> {
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
+    if let Some(helper) = volumes.iter().find(|name| consensus.view().state.is_iscsi_helper(name)) {
+        return Err(Rejected::invalid(format!(
+            "volume {helper:?} holds the reservations or secrets of an iSCSI target, and cannot have snapshots"
+        ))
+        .into());
+    }
     let owner = access::owner();
     let args = Begin { volumes, name, request, temporary, owner, ..Begin::default() };
     let driver = Arc::clone(consensus);
@@ -156,13 +162,13 @@ fn check_group_size(volumes: usize) -> Result<(), Rejected> {
 
 async fn clone_snapshot_group(
     consensus: &Consensus,
-    rpc::CloneGroupRequest { snapshot_id: id, names }: rpc::CloneGroupRequest,
+    rpc::CloneGroupRequest { snapshot_id: id, names, labels }: rpc::CloneGroupRequest,
 ) -> Reply<rpc::Empty> {
     check_group_size(names.len())?;
     let keyed = |(volume, name)| (SnapshotKey { volume: VolumeId(volume), id }, name);
     let mut clones: Vec<_> = names.into_iter().map(keyed).collect();
     clones.sort();
-    run(consensus, Op::CloneGroup(clones)).await
+    run(consensus, Op::CloneGroup { clones, labels: super::labels::checked(labels)? }).await
 }
 
 fn sessions_of(request: rpc::GroupRollbackRequest) -> Result<Vec<SessionId>, Rejected> {

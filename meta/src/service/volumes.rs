@@ -7,7 +7,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    holders, keys, layout, limits, migration, quota, unary_service,
+    holders, keys, labels, layout, limits, listing, migration, quota, unary_service,
     wire::{self, find_volume},
 };
 use crate::{
@@ -31,6 +31,7 @@ unary_service! {
     clone_snapshot(consensus; CloneSnapshotRequest) -> Volume;
     resize_volume(consensus; ResizeVolumeRequest) -> Volume;
     set_volume_limits(consensus; SetVolumeLimitsRequest) -> Volume in limits;
+    set_volume_labels(consensus; SetVolumeLabelsRequest) -> Volume in labels;
     set_quota(consensus; SetQuotaRequest) -> Empty in quota;
     list_quotas(consensus; Empty) -> ListQuotasReply in quota;
     set_default_replicas(consensus; DefaultReplicas) -> Empty in layout;
@@ -72,8 +73,13 @@ async fn clone_snapshot(
     consensus: &Consensus,
     request: rpc::CloneSnapshotRequest,
 ) -> Reply<rpc::Volume> {
-    let rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes } = request;
+    let rpc::CloneSnapshotRequest { volume, snapshot, name, size_bytes, labels } = request;
+    let labels = labels::checked(labels)?;
+    // Without labels, the command must remain one that the previous release can apply.
     let op = match size_bytes {
+        _ if !labels.is_empty() => {
+            SnapshotOp::LabelledClone { volume, snapshot, name, size_bytes, labels }
+        }
         Some(size_bytes) => SnapshotOp::SizedClone { volume, snapshot, name, size_bytes },
         None => SnapshotOp::Clone { volume, snapshot, name },
     };
@@ -95,7 +101,8 @@ pub(super) async fn parse(
     };
     let name = request.name;
     let size_bytes = request.size_bytes;
-    Ok(CreateVolume { name, size_bytes, replicas, durability, keys: None })
+    let labels = labels::checked(request.labels)?;
+    Ok(CreateVolume { name, size_bytes, replicas, durability, keys: None, labels })
 }
 
 pub(super) async fn list_volumes(
@@ -106,16 +113,14 @@ pub(super) async fn list_volumes(
 ) -> Reply<rpc::ListVolumesReply> {
     consensus.linearized().await?;
     let view = consensus.view();
-    let rows = view.state.volumes.values();
-    let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
-    let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
+    let page = listing::select(&view.state, &request)?;
+    let mut volumes: Vec<_> = page.rows.iter().map(|row| wire::volume(&view.state, row)).collect();
     let attachments = volumes.iter_mut().flat_map(|v| &mut v.attachments);
     holders::add_ages(consensus, clients, &view.state, attachments);
     for volume in &mut volumes {
         volume.throttling = telemetry.throttling(&view.state, VolumeId(volume.id));
     }
-    volumes.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-    Ok(rpc::ListVolumesReply { volumes })
+    Ok(rpc::ListVolumesReply { volumes, next_page_token: page.next_token, is_filtered: true })
 }
 
 pub(super) async fn get_volume(

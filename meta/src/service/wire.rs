@@ -128,6 +128,7 @@ pub(super) fn volume(state: &ClusterState, v: &VolumeRow) -> rpc::Volume {
         throttling: None,
         master_id: state.master_id(v.id).to_owned(),
         restore: state.jobs.live.get(&v.id).map(super::live::describe),
+        labels: state.labels_of(v.id).clone(),
     }
 }
 

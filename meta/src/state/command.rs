@@ -9,6 +9,7 @@ use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::SUPPORTED,
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
+    labels::Labels,
     record::{CopyReport, Durability, SegmentRecord, SetChange},
     rpc,
 };
@@ -137,6 +138,7 @@ pub(crate) enum Command {
         name: String,
         replicas: u8,
     },
+    ChangeLabels(super::labels::ChangeLabels),
     SetKeys(rpc::VolumeKeys),
     PublishRevocations(Publish),
     Certificates(super::certificates::Op),
@@ -237,6 +239,8 @@ pub(crate) struct CreateVolume {
     /// Set for an encrypted volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) keys: Option<rpc::KeySlots>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub(crate) labels: Labels,
 }
 
 /// Attaches a volume.
@@ -414,6 +418,7 @@ impl Command {
             Self::FinishRestore { .. } => "finish-restore",
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
             Self::SetReplicas { .. } => "set-replicas",
+            Self::ChangeLabels(_) => "change-labels",
             Self::SetKeys(_) => "set-keys",
             Self::PublishRevocations(_) => "publish-revocations",
             Self::Certificates(_) => "certificates",

@@ -23,8 +23,11 @@ impl Command {
     /// existing command must therefore never change. The matches have no wildcard arm, so that a new variant must
     /// choose a level.
     pub(crate) fn required_level(&self) -> u32 {
-        let of_volume =
-            |volume: &CreateVolume| if volume.keys.is_some() { RELEASE_0_3 } else { BASE };
+        let of_volume = |volume: &CreateVolume| match volume.keys {
+            _ if !volume.labels.is_empty() => RELEASE_0_5,
+            Some(_) => RELEASE_0_3,
+            None => BASE,
+        };
         let of_attach = |attach: &Attach| match attach.liveness {
             _ if !is_default(&attach.terms) => RELEASE_0_2,
             Liveness::Monitored | Liveness::Expiring => SEGMENT_PLANNING,
@@ -32,6 +35,7 @@ impl Command {
         };
         match self {
             Self::ChangeSet(ChangeSet { change: SetChange::Return { .. }, .. })
+            | Self::ChangeLabels(_)
             | Self::Settings(_)
             | Self::Webhooks(_)
             | Self::Inventory(_)
@@ -212,9 +216,10 @@ impl Command {
                     Op::Begin(args) if args.temporary || !args.owner.is_empty() => SEGMENT_PLANNING,
                     Op::Attach { attach, .. } => of_attach(attach).max(DATA_SERVICES),
                     Op::SizedClone { .. } => RELEASE_0_2,
-                    Op::CloneGroup(_) | Op::LockGroupRollback(_) | Op::FinishGroupRollback(_) => {
-                        RELEASE_0_5
-                    }
+                    Op::LabelledClone { .. }
+                    | Op::CloneGroup { .. }
+                    | Op::LockGroupRollback(_)
+                    | Op::FinishGroupRollback(_) => RELEASE_0_5,
                     Op::Prepare(_)
                     | Op::Hold { .. }
                     | Op::Restart { .. }

@@ -17,6 +17,7 @@ pub(crate) mod inventory;
 pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod keys;
+pub(crate) mod labels;
 pub(crate) mod layout;
 mod levels;
 pub(crate) mod limits;
@@ -102,6 +103,7 @@ features! {
 features! {
     /// What operators require of volumes and programs.
     Policies {
+        labels: labels::Tables,
         layout: layout::Tables,
         limits: limits::Tables,
         quotas: quota::Tables,

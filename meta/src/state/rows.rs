@@ -188,6 +188,13 @@ pub(crate) struct Process {
     pub(crate) key: String,
 }
 
+impl Process {
+    /// The process's id and command, unless its client is of release 0.4.0.
+    pub(crate) fn description(&self) -> Option<&str> {
+        Some(self.key.split_once(' ')?.1)
+    }
+}
+
 /// `Fencing -> Ready`, once every segment's primary has acknowledged the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -334,6 +341,7 @@ named! {
         StandbyChanged = "standby-changed",
         JoinTokenChanged = "join-token-changed",
         LimitsChanged = "limits-changed",
+        LabelsChanged = "labels-changed",
         KeysChanged = "keys-changed",
         QuotaChanged = "quota-changed",
         LayoutChanged = "layout-changed",

@@ -7,7 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    erasure::CodingPolicy, ids::VolumeId, rpc::PolicySettings, template::former_name,
+    erasure::CodingPolicy, ids::VolumeId, labels::Labels, rpc::PolicySettings,
+    template::former_name,
 };
 
 use super::{
@@ -68,6 +69,7 @@ pub(crate) enum Value {
     VolumeTiering(TieringPolicy),
     VolumeErasure(CodingPolicy),
     VolumeLimits(Limits),
+    VolumeLabels(Labels),
     QuotaBytes(u64),
     OvercommitPermille(u64),
 }
@@ -106,7 +108,9 @@ pub(crate) fn volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRow> 
     let rows = state.index.names.values().filter_map(|id| state.volumes.get(id));
     rows.filter(|row| {
         let task = state.jobs.rows.get(&row.id).map(|job| &job.task);
-        former_name(&row.name, row.id).is_none() && !matches!(task, Some(Task::Import { .. }))
+        former_name(&row.name, row.id).is_none()
+            && !state.is_iscsi_helper(&row.name)
+            && !matches!(task, Some(Task::Import { .. }))
     })
 }
 
@@ -122,6 +126,7 @@ fn of_volume(state: &ClusterState, id: VolumeId) -> impl Iterator<Item = Value> 
         policies.slo.volumes.get(&id).copied().map(Value::VolumeSlo),
         policies.tiering.volumes.get(&id).copied().map(Value::VolumeTiering),
         state.erasure.policies.get(&id).copied().map(Value::VolumeErasure),
+        policies.labels.rows.get(&id).cloned().map(Value::VolumeLabels),
         state.settings_of(id).map(|limits| Value::VolumeLimits(limits.into())),
     ];
     values.into_iter().flatten()
@@ -138,7 +143,9 @@ pub(crate) fn all(state: &ClusterState) -> Vec<Entry> {
         policies.tiering.cluster.get(&Single).copied().map(Value::Tiering),
     ];
     let mut all: Vec<_> = of_cluster.into_iter().flatten().map(|value| named("", value)).collect();
-    for (name, row) in state.failover.programs.iter() {
+    // An iSCSI target cannot be restored without its helper volumes.
+    let programs = state.failover.programs.iter();
+    for (name, row) in programs.filter(|(name, row)| state.iscsi_target(name, row).is_none()) {
         let definition = Box::new(Definition {
             volumes: Vec::new(),
             tcp_ports: row.tcp_ports.clone(),

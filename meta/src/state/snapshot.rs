@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     ids::{Revision, SegmentId, SessionId, VolumeId},
+    labels::Labels,
     reason::Reason,
     rpc,
     snapshot::{Cut, Origin, SnapshotSet},
@@ -198,8 +199,18 @@ pub(crate) enum Op {
         name: String,
         size_bytes: u64,
     },
+    LabelledClone {
+        volume: String,
+        snapshot: String,
+        name: String,
+        size_bytes: Option<u64>,
+        labels: Labels,
+    },
     /// Creates a clone of each snapshot under the given name, or none.
-    CloneGroup(Vec<(SnapshotKey, String)>),
+    CloneGroup {
+        clones: Vec<(SnapshotKey, String)>,
+        labels: Labels,
+    },
     /// An attach by a client that can read snapshots and clones.
     Attach {
         attach: Box<Attach>,

@@ -335,9 +335,10 @@ async fn three_nodes_survive_the_leader_and_agree_after_its_return() {
 
     cluster.restart(leader).await;
     cluster.assert_equal_states().await;
-    let list = rpc::ListVolumesRequest { trash: false };
     let nodes = cluster.anybody();
-    let listed = nodes.call(CALL, |mut meta: Client| async move { meta.list_volumes(list).await });
+    let listed = nodes.call(CALL, |mut meta: Client| async move {
+        meta.list_volumes(rpc::ListVolumesRequest::default()).await
+    });
     let volumes = listed.await.expect("list").volumes;
     let names: Vec<_> = volumes.iter().map(|v| v.name.as_str()).collect();
     assert_eq!(names, ["after", "big"]);

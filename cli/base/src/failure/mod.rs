@@ -1,9 +1,12 @@
-//! Command errors, each with an exit code, a message and an optional hint.
+//! Command errors, each with an exit code, a reason code, a message and an optional hint.
 
 #[cfg(feature = "mount")]
 mod mount;
+pub mod reason;
 #[cfg(feature = "servers")]
 mod server;
+
+use std::io;
 
 use serde::Serialize;
 use tidewater_client::{
@@ -46,6 +49,20 @@ impl Code {
             Self::Interrupted => 130,
         }
     }
+
+    /// The reason of a failure that has no more specific one.
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Other => "other",
+            Self::Usage => "invalid",
+            Self::NotFound => "not-found",
+            Self::Conflict => "conflict",
+            Self::Unreachable => "unreachable",
+            Self::Unhealthy => "unhealthy",
+            Self::TimedOut => "timed-out",
+            Self::Interrupted => "interrupted",
+        }
+    }
 }
 
 /// Hint for a failure to bind a listen address.
@@ -57,6 +74,8 @@ pub const FREE_ADDRESS: &str = "use a local address and a port or socket that is
 pub struct Failure {
     /// Error category.
     pub code: Code,
+    /// A word that scripts can branch on. See [`reason`].
+    pub reason: &'static str,
     /// Description of the failure.
     pub message: String,
     /// Suggested next step.
@@ -66,13 +85,19 @@ pub struct Failure {
 impl Failure {
     /// Creates a failure without a hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), hint: None }
+        Self { code, reason: code.reason(), message: message.into(), hint: None }
     }
 
     /// Creates a usage error for an invalid configuration.
     pub fn config(message: impl Into<String>) -> Self {
         Self::new(Code::Usage, message)
             .hint("see docs/reference/configuration.md for valid settings")
+    }
+
+    /// Sets a more specific [`reason`] than that of the code.
+    #[must_use]
+    pub fn because(self, reason: &'static str) -> Self {
+        Self { reason, ..self }
     }
 
     /// Adds a suggested next step.
@@ -84,8 +109,21 @@ impl Failure {
 
     /// As `{"error": {...}}`, for `-o json`.
     pub fn json(&self) -> serde_json::Value {
-        let Self { code, message, hint } = self;
-        serde_json::json!({ "error": { "code": code, "message": message, "hint": hint } })
+        let Self { code, reason, message, hint } = self;
+        serde_json::json!({
+            "error": { "code": code, "reason": reason, "message": message, "hint": hint }
+        })
+    }
+}
+
+fn reason_of(cause: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    if let Some(error) = cause.downcast_ref::<MetaError>() {
+        return Some(error.reason_name());
+    }
+    match cause.downcast_ref::<io::Error>()?.kind() {
+        io::ErrorKind::PermissionDenied => Some(reason::DENIED),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Some(reason::NO_SPACE),
+        _ => None,
     }
 }
 
@@ -93,7 +131,10 @@ impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => failure,
-            Err(error) => Self::new(Code::Other, format!("{error:#}")),
+            Err(error) => {
+                let reason = error.chain().find_map(reason_of).unwrap_or(Code::Other.reason());
+                Self::new(Code::Other, format!("{error:#}")).because(reason)
+            }
         }
     }
 }
@@ -108,7 +149,7 @@ impl From<MetaError> for Failure {
             MetaCode::TimedOut | MetaCode::Unknown => Code::TimedOut,
             MetaCode::NoRoom | MetaCode::Unsupported | MetaCode::Internal => Code::Other,
         };
-        let failure = Self::new(code, error.to_string());
+        let failure = Self::new(code, error.to_string()).because(error.reason_name());
         match error.code {
             MetaCode::Unreachable if error.reason == Reason::AwaitingRaise => {
                 failure.hint("retry shortly; `tidewater health` names any process that blocks the upgrade")
@@ -182,7 +223,13 @@ impl From<tidewater_backup::Error> for Failure {
             ErrorKind::Interrupted => Code::Interrupted,
             _ => Code::Other,
         };
-        Self { code, message: error.message, hint: error.hint }
+        let reason = match error.kind {
+            ErrorKind::Damaged => reason::CORRUPT,
+            ErrorKind::NoSpace => reason::NO_SPACE,
+            ErrorKind::Refused => reason::DENIED,
+            _ => code.reason(),
+        };
+        Self { code, reason, message: error.message, hint: error.hint }
     }
 }
 
@@ -197,7 +244,13 @@ impl From<BlockError> for Failure {
         } else {
             "run `tidewater health` to find the cause"
         };
-        Self::new(code, error.to_string()).hint(hint)
+        let reason = match error.kind {
+            Kind::NoSpace => reason::NO_SPACE,
+            Kind::Fenced => reason::FENCED,
+            Kind::Corrupt => reason::CORRUPT,
+            _ => code.reason(),
+        };
+        Self::new(code, error.to_string()).because(reason).hint(hint)
     }
 }
 
@@ -225,7 +278,9 @@ impl From<GatewayError> for Failure {
                 let message = format!("{:#}", anyhow::Error::from(error));
                 Self::new(Code::Usage, message).hint(FREE_ADDRESS)
             }
-            GatewayError::Open(OpenError::Malformed { .. } | OpenError::Thread)
+            GatewayError::Open(
+                OpenError::Malformed { .. } | OpenError::Thread | OpenError::Forked,
+            )
             | GatewayError::Close { .. } => anyhow::Error::from(error).into(),
         }
     }
@@ -255,7 +310,7 @@ impl From<SnapshotError> for Failure {
                 let message = format!(
                     "the rollback is unfinished, and the volume cannot be attached: {cause}"
                 );
-                Self::new(cause.code, message).hint(
+                Self { message, ..cause }.hint(
                     "repeat the command, or see `tidewater job list` and `tidewater job cancel --help`",
                 )
             }

@@ -5,7 +5,7 @@ use std::io;
 use tidewater_client::gateway::GatewayError;
 use tidewater_mount::{ConfigError, Error};
 
-use super::{Code, Failure};
+use super::{Code, Failure, reason};
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
@@ -31,6 +31,11 @@ impl From<Error> for Failure {
             _ => Code::Other,
         };
         let hint = error.hint().to_owned();
-        Self::new(code, format!("{:#}", anyhow::Error::from(error))).hint(hint)
+        let reason = match error {
+            Error::AlreadyAttached(_) | Error::AlreadyMounted(_) => reason::EXISTS,
+            Error::NotRoot => reason::DENIED,
+            _ => code.reason(),
+        };
+        Self::new(code, format!("{:#}", anyhow::Error::from(error))).because(reason).hint(hint)
     }
 }

@@ -40,8 +40,9 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Add(args) => {
             let secret = args.new.secret()?.into();
             let repository = args.location.open(false).await?;
-            let key = repository.add_key(&secret, args.new.label()).await?;
-            context.output.one(&KeyView::from(key))
+            let find = async || args.new.matching(repository.key_of(&secret).await?);
+            let add = async || Ok(repository.add_key(&secret, args.new.label()).await?);
+            context.output.one(&args.new.repeat.ensure(find, add).await?.map(KeyView::from))
         }
         Verb::List { location } => {
             let keys = location.open(false).await?.keys().await?;

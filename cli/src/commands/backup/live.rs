@@ -92,13 +92,7 @@ impl<'a> Unfinished<'a> {
     }
 
     fn view(&self) -> RestoreView {
-        let backup = self.source.backup();
-        RestoreView {
-            backup: backup.id.clone(),
-            volume: self.volume.clone(),
-            size_bytes: backup.manifest.size_bytes,
-            data_bytes: backup.manifest.data_bytes(),
-        }
+        RestoreView::new(self.source.backup(), self.volume.clone())
     }
 }
 

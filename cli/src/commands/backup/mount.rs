@@ -4,13 +4,14 @@ use std::{io, path::PathBuf};
 
 use serde::Serialize;
 use tidewater_backup::{Backup, Found, Ticket};
-use tidewater_mount::{Driver, Error, Mount};
+use tidewater_mount::{Driver, Error, Mount, Request};
 
 use super::{Location, slots};
 use crate::{
     commands::{
         keys::VolumeKeyArgs,
-        mount::{self, BrowseFlags, SERVER_VARIABLE, ScopeFlags},
+        mount::{self, BrowseFlags, SERVER_VARIABLE, ScopeFlags, Wanted},
+        repeat::{Changed, RepeatFlag},
     },
     failure::Failure,
     output::{Output, item, time},
@@ -32,8 +33,10 @@ pub(crate) struct Args {
     #[command(flatten)]
     browsing: BrowseFlags,
     /// Stay in the foreground until the backup is unmounted, which SIGTERM requests
-    #[arg(long)]
+    #[arg(long, conflicts_with = "if_not_exists")]
     foreground: bool,
+    #[command(flatten)]
+    repeat: RepeatFlag,
 }
 
 #[derive(Serialize)]
@@ -48,8 +51,23 @@ struct MountView {
     #[serde(rename = "logicalVolume", skip_serializing_if = "Option::is_none")]
     logical_volume: Option<String>,
     driver: Driver,
-    /// Process id of the server.
-    pid: u32,
+    /// Process id of the server. Null for an existing mount whose server is restarting or in another PID namespace.
+    pid: Option<u32>,
+}
+
+impl MountView {
+    fn new(backup: &Backup, mount: Mount, pid: Option<u32>) -> Self {
+        Self {
+            backup: backup.id.clone(),
+            volume: backup.manifest.source.volume.clone(),
+            taken: time(backup.manifest.source.snapshot_ms),
+            partition: mount.partition().map(|partition| partition.number),
+            logical_volume: mount.logical_volume().map(|volume| volume.name.clone()),
+            directory: mount.directory.unwrap_or_default().display().to_string(),
+            driver: mount.driver,
+            pid,
+        }
+    }
 }
 
 item! {
@@ -68,7 +86,16 @@ pub(crate) async fn run(output: Output, args: &Args) -> Result<(), Failure> {
     };
     let options = args.browsing.options().map_err(failed)?;
     if std::env::var_os(SERVER_VARIABLE).is_none() {
-        let ticket = serde_json::to_vec(&ticket(args).await?).map_err(anyhow::Error::from)?;
+        let (backup, ticket) = open(args).await?;
+        let name = format!("{}@{}", backup.manifest.source.volume, backup.id);
+        let request = Request::new(name, Some(args.directory.clone()));
+        let driver = args.browsing.driver.given();
+        let wanted = Wanted { request: &request, options: &options, driver };
+        if let Some(mount) = args.repeat.existing(async || wanted.find_backup()).await? {
+            let pid = mount.server_pid;
+            return output.one(&Changed::no(MountView::new(&backup, mount, pid)));
+        }
+        let ticket = serde_json::to_vec(&ticket).map_err(anyhow::Error::from)?;
         let scope = ScopeFlags::default();
         let launched = mount::launch(args.foreground, Some(&args.directory), &scope, Some(&ticket));
         return launched.await.map_err(failed);
@@ -78,16 +105,7 @@ pub(crate) async fn run(output: Output, args: &Args) -> Result<(), Failure> {
     let on_mounted = |backup: &Backup, mounted: Mount| {
         mount::note_partitions(&mounted, &options);
         // The file system is in use now, so no failure may stop the server.
-        drop(output.one(&MountView {
-            backup: backup.id.clone(),
-            volume: backup.manifest.source.volume.clone(),
-            taken: time(backup.manifest.source.snapshot_ms),
-            partition: mounted.partition().map(|partition| partition.number),
-            logical_volume: mounted.logical_volume().map(|volume| volume.name.clone()),
-            directory: mounted.directory.unwrap_or_default().display().to_string(),
-            driver: mounted.driver,
-            pid: std::process::id(),
-        }));
+        drop(output.one(&Changed::yes(MountView::new(backup, mounted, Some(std::process::id())))));
         mount::release_caller(args.foreground);
     };
     tidewater_mount::serve_backup(&ticket, &args.directory, &options, on_mounted)
@@ -95,7 +113,7 @@ pub(crate) async fn run(output: Output, args: &Args) -> Result<(), Failure> {
         .map_err(failed)
 }
 
-async fn ticket(args: &Args) -> Result<Ticket, Failure> {
+async fn open(args: &Args) -> Result<(Backup, Ticket), Failure> {
     let secret = args.volume_key.secret()?;
     let repository = args.location.open(false).await?;
     let Found { mut backup, others, .. } = repository.find(&args.backup).await?;
@@ -105,5 +123,7 @@ async fn ticket(args: &Args) -> Result<Ticket, Failure> {
     if !args.original_keys {
         slots::use_newest(&repository, std::slice::from_mut(&mut backup)).await?;
     }
-    Ok(Ticket::new(args.location.resolve(), &repository, &backup, secret.as_ref()).await?)
+    let ticket =
+        Ticket::new(args.location.resolve(), &repository, &backup, secret.as_ref()).await?;
+    Ok((backup, ticket))
 }

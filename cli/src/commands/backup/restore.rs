@@ -19,13 +19,21 @@ use super::{
     watcher,
 };
 use crate::{
-    commands::{Context, new_volume},
+    commands::{
+        Context,
+        labels::LabelArgs,
+        new_volume::{self, Keys, Wanted},
+        repeat::{Changed, RepeatFlag},
+    },
     failure::{Code, Failure},
 };
 
 const PLACEHOLDER: &str = "{}";
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("labels", |arg| arg.conflicts_with_all(["resume", "all"])))]
+#[command(mut_arg("if_not_exists", |arg| arg.conflicts_with("resume")))]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Args {
     /// Backup id, or a volume name for its latest backup
     #[arg(required_unless_present_any = ["resume", "all"])]
@@ -49,6 +57,13 @@ pub(crate) struct Args {
     #[arg(long)]
     original_keys: bool,
     #[command(flatten)]
+    labels: LabelArgs,
+    /// Omit the labels that the volume had at this backup
+    #[arg(long, conflicts_with_all = ["resume", "all"])]
+    no_original_labels: bool,
+    #[command(flatten)]
+    repeat: RepeatFlag,
+    #[command(flatten)]
     whole: restore_all::Args,
     #[command(flatten)]
     location: Location,
@@ -69,6 +84,7 @@ impl Target {
             size_bytes: *size_bytes,
             replicas: replicas.unwrap_or(source.replicas),
             durability: if flushes { rpc::Durability::Flush } else { rpc::Durability::Sync }.into(),
+            labels: source.labels.clone(),
         };
         Self { backup, request }
     }
@@ -86,6 +102,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         return Err(Failure::new(Code::Usage, "with --group, the new name must contain {}")
             .hint("'{}' keeps the original names, and '{}-restored' adds a suffix"));
     }
+    let labels = args.labels.checked()?;
     let repository = args.location.open(false).await?;
     let cluster = &context.cluster;
     let cluster_id = backup::records::cluster_id(cluster).await?;
@@ -109,10 +126,21 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for backup in backups {
         let original = &backup.manifest.source.volume;
         let name = if args.group { name.replace(PLACEHOLDER, original) } else { name.clone() };
-        new_volume::check_free(cluster, &name).await?;
-        targets.push(Target::new(backup, name, args.replicas));
+        let mut target = Target::new(backup, name, args.replicas);
+        if args.no_original_labels {
+            target.request.labels.clear();
+        }
+        target.request.labels.extend(labels.clone());
+        targets.push(target);
     }
-    let print = |views: Vec<RestoreView>| print(context, &views, args.group);
+    if let Some(views) = args.repeat.existing(async || find(cluster, &targets, &args).await).await?
+    {
+        return print(context, Changed::no(views), args.group);
+    }
+    for target in &targets {
+        new_volume::check_free(cluster, &target.request.name).await?;
+    }
+    let print = |views| print(context, Changed::yes(views), args.group);
     if !args.live {
         return print(plain(cluster, &repository, &targets).await?);
     }
@@ -122,11 +150,37 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     Box::pin(live::resume(cluster, &repository, &address, &volumes, print)).await
 }
 
-fn print(context: &Context, views: &[RestoreView], is_list: bool) -> Result<(), Failure> {
-    match views {
+/// Describes the targets if all of them exist. Their data is not compared, because it may have changed since.
+async fn find(
+    cluster: &Cluster,
+    targets: &[Target],
+    args: &Args,
+) -> Result<Option<Vec<RestoreView>>, Failure> {
+    let mut views = Vec::new();
+    for Target { backup, request } in targets {
+        let wanted = Wanted {
+            size_bytes: Some(request.size_bytes),
+            replicas: args.replicas,
+            durability: Some(request.durability()),
+            keys: Keys::Restored(backup.manifest.source.keys.as_ref()),
+            labels: args.labels.checked()?,
+            ..Wanted::default()
+        };
+        let Some(volume) = wanted.find(cluster, &request.name).await? else { return Ok(None) };
+        views.push(RestoreView::new(backup, volume.name));
+    }
+    Ok(Some(views))
+}
+
+fn print(
+    context: &Context,
+    views: Changed<Vec<RestoreView>>,
+    is_list: bool,
+) -> Result<(), Failure> {
+    match &views.each(|view| view)[..] {
         [view] if !is_list => context.output.one(view),
         [] => Ok(()),
-        _ => context.output.list(views),
+        views => context.output.list(views),
     }
 }
 
@@ -143,7 +197,8 @@ async fn resume(context: &Context, args: &Args) -> Result<(), Failure> {
             None => eprintln!("note: volume {volume:?} has no unfinished live restore"),
         }
     }
-    live::run(cluster, unfinished, |views| print(context, &views, args.resume.len() > 1)).await
+    let print = |views| print(context, Changed::yes(views), args.resume.len() > 1);
+    live::run(cluster, unfinished, print).await
 }
 
 /// Restores one volume or group completely, while prunes spare its backups.
@@ -200,8 +255,7 @@ async fn restore_together(
             first_failure.borrow_mut().get_or_insert(failure);
             failed.cancel();
         }
-        let size_bytes = backup.manifest.size_bytes;
-        Some(RestoreView { backup: backup.id.clone(), volume: kept?, size_bytes, data_bytes })
+        Some(RestoreView::new(backup, kept?))
     };
     let views = join_all(targets.iter().map(|target| Box::pin(restore(target)))).await;
     let views: Vec<_> = views.into_iter().flatten().collect();

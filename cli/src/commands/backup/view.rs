@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use tidewater_backup::{Backup, Integrity, Pruned, Verified};
+use tidewater_proto::labels::Labels;
 
 use crate::output::{item, or_dash, time};
 
@@ -25,6 +26,8 @@ pub(super) struct BackupView {
     /// The volumes that were backed up together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     group: Vec<String>,
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    labels: Labels,
     /// The volume is encrypted, whether or not the repository is.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     encrypted: bool,
@@ -48,6 +51,7 @@ impl From<Backup> for BackupView {
             encrypted: manifest.source.keys.is_some(),
             policy: manifest.source.policy.map(|policy| policy.name),
             group: manifest.source.group.into_values().collect(),
+            labels: manifest.source.labels,
             cluster: manifest.source.cluster,
             volume: manifest.source.volume,
             volume_id: manifest.source.volume_id,
@@ -86,6 +90,14 @@ pub(super) struct RestoreView {
     pub(super) volume: String,
     pub(super) size_bytes: u64,
     pub(super) data_bytes: u64,
+}
+
+impl RestoreView {
+    pub(super) fn new(backup: &Backup, volume: String) -> Self {
+        let size_bytes = backup.manifest.size_bytes;
+        let data_bytes = backup.manifest.data_bytes();
+        Self { backup: backup.id.clone(), volume, size_bytes, data_bytes }
+    }
 }
 
 item! {

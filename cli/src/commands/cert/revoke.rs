@@ -102,8 +102,8 @@ pub(super) fn with_authority(
         }
         Err(Unpublished { failure, .. }) => {
             print(output, revoked, false)?;
-            Err(Failure::new(failure.code, format!("{not_in_effect}: {}", failure.message))
-                .hint(advice))
+            let message = format!("{not_in_effect}: {failure}");
+            Err(Failure { message, ..failure }.hint(advice))
         }
     }
 }

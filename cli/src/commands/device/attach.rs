@@ -13,7 +13,8 @@ use crate::{
     commands::{
         Context,
         attach::check_silence,
-        mount::{DriverFlag, SERVER_VARIABLE, ScopeFlags, ServeFlags, failed, serve},
+        mount::{DriverFlag, SERVER_VARIABLE, ScopeFlags, ServeFlags, Wanted, failed, serve},
+        repeat::Changed,
     },
     failure::{Code, Failure},
     helper,
@@ -94,18 +95,20 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let request = args.request()?;
     let failed = failed("attach", &args.name);
     let driver = args.driver.select().map_err(&failed)?;
+    let mut options = Options::new(driver, helper::command);
+    options.partitions = if args.partitions { Partitions::Detect } else { Partitions::Ignore };
+    let wanted = Wanted { request: &request, options: &options, driver: args.driver.given() };
+    let flags = &args.serving.server;
+    let show =
+        |mount, changed| context.output.one(&Changed { item: DeviceView::from(mount), changed });
     // The server runs this command again, after the check.
     if std::env::var_os(SERVER_VARIABLE).is_none() {
         let reused =
             tidewater_mount::reuse(&context.cluster, &request, helper::command, context.timeout);
         if let Some(mount) = reused.await.map_err(&failed)? {
-            return context.output.one(&DeviceView::from(mount));
+            flags.repeat.existing(async || wanted.find(context).await).await?;
+            return show(mount, false);
         }
     }
-    let mut options = Options::new(driver, helper::command);
-    options.partitions = if args.partitions { Partitions::Detect } else { Partitions::Ignore };
-    serve(context, &args.serving.server, &args.scope, request, &options, |server| {
-        context.output.one(&DeviceView::from(server.describe()))
-    })
-    .await
+    serve(context, flags, &args.scope, wanted, |mount, server| show(mount, server.is_some())).await
 }

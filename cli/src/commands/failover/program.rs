@@ -12,7 +12,11 @@ use tidewater_proto::rpc::{self, ProgramAction, ProgramPhase};
 
 use super::install::{self, Part};
 use crate::{
-    commands::{Context, node::TopologyView},
+    commands::{
+        Context,
+        node::TopologyView,
+        repeat::{Changed, optional},
+    },
     failure::{Code, Failure},
     output::item,
     units::Span,
@@ -104,7 +108,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         context.cluster.control_program(request).await
     };
     let program = match verb {
-        Verb::Apply { file } => apply(context, &file).await?,
+        Verb::Apply { file } => {
+            let applied = apply(context, &file).await?;
+            return context.output.one(&applied.map(|program| SupervisedView::from(&program)));
+        }
         Verb::Install { name, only } => {
             let spec = get(context, &name).await?.spec.unwrap_or_default();
             return Box::pin(install::run(context, &spec, only)).await;
@@ -114,7 +121,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Resume { name } => control(&name, ProgramAction::Resume).await?,
         Verb::Stop(args) => {
             control(&args.name, ProgramAction::Stop).await?;
-            wait(context, &args, |program| program.phase() == ProgramPhase::Stopped).await?
+            await_stopped(context, &args.name, args.wait.0).await?
         }
         Verb::Switchover(args) => relocate(context, args, ProgramAction::Switchover).await?,
         Verb::Failover(args) => {
@@ -128,7 +135,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     context.output.one(&SupervisedView::from(&program))
 }
 
-async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram, Failure> {
+async fn apply(context: &Context, path: &Path) -> Result<Changed<rpc::SupervisedProgram>, Failure> {
     let mut file: ProgramFile = tidewater_base::config::read(path)?;
     let agent_arguments = Part::Agent.parse(&file.name, file.agent.as_deref())?;
     let redirector_arguments = Part::Redirector.parse(&file.name, file.redirector.as_deref())?;
@@ -163,6 +170,9 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
         agent_arguments,
         redirector_arguments,
     };
+    let listed = rpc::SupervisedProgramsRequest { name: spec.name.clone() };
+    let before = optional(context.cluster.list_supervised_programs(listed).await)?;
+    let before = before.and_then(|mut listed| listed.programs.pop()?.spec);
     let applied = context.cluster.apply_program(spec.clone()).await?;
     // A leader of release 0.4.0 ignores the arguments.
     let stored = applied.spec.clone().unwrap_or_default();
@@ -174,7 +184,7 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
         return Err(Failure::new(Code::Conflict, message)
             .hint("finish the upgrade, then run this command again"));
     }
-    Ok(applied)
+    Ok(Changed { changed: before != applied.spec, item: applied })
 }
 
 async fn get(context: &Context, name: &str) -> Result<rpc::SupervisedProgram, Failure> {
@@ -215,6 +225,15 @@ async fn relocate(
         return Err(Failure::new(Code::Conflict, message));
     }
     Ok(program)
+}
+
+pub(crate) async fn await_stopped(
+    context: &Context,
+    name: &str,
+    limit: Duration,
+) -> Result<rpc::SupervisedProgram, Failure> {
+    let args = Awaited { name: name.to_owned(), wait: Span(limit) };
+    wait(context, &args, |program| program.phase() == ProgramPhase::Stopped).await
 }
 
 async fn wait(
@@ -314,7 +333,7 @@ impl From<&rpc::SupervisedProgram> for SupervisedView {
 }
 
 impl SupervisedView {
-    fn status(&self) -> String {
+    pub(crate) fn status(&self) -> String {
         match &*self.waiting {
             "" if self.paused => "failover is paused".to_owned(),
             "" => self.reason.clone(),

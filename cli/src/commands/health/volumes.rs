@@ -8,10 +8,8 @@ use tidewater_proto::rpc;
 use super::{FindingRow, rows};
 use crate::{
     commands::{
-        Context,
-        backup::tracking::StatusView,
-        predict::LocalityView,
-        volume::{self, VolumeView},
+        Context, backup::tracking::StatusView, labels::ListArgs, predict::LocalityView,
+        volume::VolumeView,
     },
     failure::Failure,
     output::{Format, Item, Sizes, line},
@@ -100,15 +98,15 @@ async fn fetch(context: &Context, name: &str) -> Result<BTreeMap<u64, rpc::Volum
     Ok(volumes.into_iter().map(|volume| (volume.id, volume)).collect())
 }
 
-pub(in crate::commands) async fn list(context: &Context) -> Result<(), Failure> {
-    let volumes: Vec<_> =
-        volume::list(context, false).await?.iter().map(VolumeView::from).collect();
+pub(in crate::commands) async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
+    let page = args.fetch(context, false).await?;
+    let volumes: Vec<_> = page.volumes.iter().map(VolumeView::from).collect();
     let health = fetch(context, "").await?;
     let views = volumes.iter().map(|volume| View::new(volume, health.get(&volume.id)));
     if volumes.iter().any(|volume| volume.encrypted) {
-        return context.output.list(&views.map(Marked).collect::<Vec<_>>());
+        return context.output.page(&views.map(Marked).collect::<Vec<_>>(), &page.next_page_token);
     }
-    context.output.list(&views.collect::<Vec<_>>())
+    context.output.page(&views.collect::<Vec<_>>(), &page.next_page_token)
 }
 
 pub(in crate::commands) async fn show(

@@ -10,7 +10,9 @@ use std::{
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{
-    BlockDevice as _, BlockDeviceExt as _, Reason, SnapshotError, Volume, keys::Encryption, rpc,
+    BlockDevice as _, BlockDeviceExt as _, Reason, SnapshotError, Volume,
+    keys::{Encryption, Secret},
+    rpc,
 };
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 use tokio::time::{sleep, timeout};
@@ -29,7 +31,9 @@ use crate::{
     commands::{
         Context,
         keys::KeyArgs,
-        new_volume,
+        labels::LabelArgs,
+        new_volume::{self, Keys, Wanted},
+        repeat::{Changed, RepeatFlag},
         volume::{self, DurabilityArg},
     },
     failure::{Code, Failure},
@@ -43,6 +47,7 @@ const REPORT_LAG: Duration = Duration::from_secs(2);
 const RESIZE_POLL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("resume", |arg| arg.conflicts_with_all(["labels", "if_not_exists"])))]
 pub(crate) struct Args {
     /// Image file, which may be compressed or an OVA; a block device; or - for standard input
     file: PathBuf,
@@ -72,9 +77,13 @@ pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
     durability: DurabilityArg,
     #[command(flatten)]
+    labels: LabelArgs,
+    #[command(flatten)]
     key: KeyArgs,
     #[command(flatten)]
     live: LiveArgs,
+    #[command(flatten)]
+    repeat: RepeatFlag,
 }
 
 /// What copies the data.
@@ -84,9 +93,25 @@ enum Copier {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let secret = args.key.secret()?;
+    // The image is not read: the volume's data may have changed since, and the file may be gone.
+    let wanted = Wanted {
+        size_bytes: args.size.map(|size| size.0),
+        replicas: args.replicas,
+        durability: Some(args.durability.into()),
+        keys: Keys::Given(secret.as_ref()),
+        labels: args.labels.checked()?,
+        ..Wanted::default()
+    };
+    match args.repeat.existing(async || wanted.find(&context.cluster, &args.name).await).await? {
+        Some(volume) => volume::show_new(context, Changed::no(&volume)),
+        None => Box::pin(import(context, args, secret)).await,
+    }
+}
+
+async fn import(context: &Context, args: Args, secret: Option<Secret>) -> Result<(), Failure> {
     let path = if args.file == Path::new("-") { Path::new(STDIN) } else { &args.file };
     let unreadable = |error| file_failure("read", path, &error);
-    let secret = args.key.secret()?;
     if args.live.is_set() && secret.is_some() {
         return Err(Failure::new(
             Code::Usage,
@@ -142,6 +167,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         size_bytes,
         replicas: args.replicas.unwrap_or_default(),
         durability: rpc::Durability::from(args.durability).into(),
+        labels: args.labels.checked()?,
     };
     volume::warn_of_few_hosts(context, replicas).await;
     let source = match source {
@@ -194,7 +220,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     new_volume::check_named(&imported, &args.name)?;
     // The reply still lists the import job's own attachment, which is about to end.
     imported.attachments.clear();
-    volume::show(context, &imported)
+    volume::show_new(context, Changed::yes(&imported))
 }
 
 enum ImportError {

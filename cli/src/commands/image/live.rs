@@ -12,7 +12,7 @@ use super::{
     unsuitable,
 };
 use crate::{
-    commands::{self, Context, volume},
+    commands::{self, Context, repeat::Changed, volume},
     failure::{Code, Failure},
 };
 
@@ -114,6 +114,6 @@ pub(super) async fn copy(
     image: RawImage,
 ) -> Result<(), Failure> {
     let jobs = [(volume.name.clone(), image)];
-    let show = || volume::show(context, volume);
+    let show = || volume::show_new(context, Changed::yes(volume));
     Box::pin(commands::live::run(&context.cluster, &jobs, show)).await.map(drop)
 }

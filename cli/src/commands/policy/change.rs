@@ -1,11 +1,12 @@
 //! Changes a policy, after showing or confirming what the change deletes.
 
+use tidewater_client::MetaCode;
 use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
 
-use super::{PolicyView, Review, get, service, view::ExpiringView, warn_of_missing_volumes};
+use super::{PolicyView, Review, find, get, service, view::ExpiringView, warn_of_missing_volumes};
 use crate::{
-    commands::{Context, backup, form},
-    failure::{Code, Failure},
+    commands::{Context, backup, form, repeat::Changed},
+    failure::{Code, Failure, reason},
 };
 
 /// Each lost attempt means that another change has succeeded, so this many commands can run at once.
@@ -49,13 +50,25 @@ pub(super) async fn submit(
 ) -> Result<(), Failure> {
     let name = &current.name;
     let former = current.settings.clone().unwrap_or_default();
+    // A repeated `policy create` finds the policy that it has created.
+    let stored = match &current.settings {
+        None => find(&context.cluster, name).await?.and_then(|policy| policy.settings),
+        known => known.clone(),
+    };
     let request = rpc::SetPolicyRequest {
         name: name.clone(),
         settings: Some(settings),
         revision: current.revision,
         dry_run: true,
     };
-    let mut reply = context.cluster.set_policy(request.clone()).await?;
+    let mut reply = match context.cluster.set_policy(request.clone()).await {
+        Err(error)
+            if error.code == MetaCode::Conflict && current.revision == 0 && stored.is_some() =>
+        {
+            return Err(Failure::from(error).because(reason::DIFFERS));
+        }
+        reply => reply?,
+    };
     let settings = reply.policy.clone().and_then(|policy| policy.settings).unwrap_or_default();
     let mut plan = None;
     if !review.dry_run {
@@ -98,8 +111,9 @@ pub(super) async fn submit(
     }
     let mut view = PolicyView::from(policy);
     view.expiring = Some(expiring);
+    let view = Changed { item: view, changed: !review.dry_run && stored != Some(settings) };
     context.output.one(&view)?;
-    context.output.section(&view.expiring.unwrap_or_default())
+    context.output.section(&view.item.expiring.unwrap_or_default())
 }
 
 /// Judges by the rules alone, because this host may have no access to the repository.

@@ -164,6 +164,7 @@ impl Args {
                     format!("cannot set up the backup service, so nothing was changed: {failure}");
                 let advice = failure.hint.map(|hint| format!("{hint}; ")).unwrap_or_default();
                 Failure::new(failure.code, message)
+                    .because(failure.reason)
                     .hint(format!("{advice}if the service runs elsewhere, add --no-service"))
             })?;
         }
@@ -280,7 +281,7 @@ impl Plan {
                     let hint = failure
                         .hint
                         .unwrap_or_else(|| "remove the cause, and repeat the command".to_owned());
-                    Failure::new(failure.code, message).hint(hint)
+                    Failure::new(failure.code, message).because(failure.reason).hint(hint)
                 })?;
                 if installed.is_started {
                     eprintln!("note: {UNIT} on this host backs up to {address}");

@@ -54,7 +54,7 @@ pub(super) struct View {
     id: u64,
     volume: String,
     state: String,
-    /// Like `state`, which stays `started`, but with the result once the move has ended.
+    /// Equals `state`. The manual of release 0.4.0 names this field.
     progress: String,
     reason: String,
     created: String,
@@ -133,7 +133,8 @@ fn milliseconds(seconds: f64) -> String {
     format!("{:.digits$}ms", seconds * 1e3)
 }
 
-fn progress(decision: &rpc::Decision) -> &str {
+/// The leader keeps a decision `started` after its move has ended, so this adds the result.
+fn state(decision: &rpc::Decision) -> &str {
     match (decision.state.as_str(), decision.migration) {
         ("started", None) => "done",
         // The migration has left the history.
@@ -147,9 +148,9 @@ impl From<rpc::Decision> for View {
     fn from(d: rpc::Decision) -> Self {
         Self {
             id: d.id,
-            progress: progress(&d).to_owned(),
+            state: state(&d).to_owned(),
+            progress: state(&d).to_owned(),
             volume: d.volume,
-            state: d.state,
             reason: d.reason,
             created: time(d.created_ms),
             created_ms: d.created_ms,
@@ -185,7 +186,7 @@ item! {
     let state = self.migration_state.as_deref().unwrap_or("ended");
     "ID" => self.id,
     "VOLUME" => self.volume,
-    "STATE" => self.progress,
+    "STATE" => self.state,
     "REASON" => self.reason,
     "FROM" => servers(&self.sources),
     "TO" => servers(&self.targets),
@@ -225,7 +226,8 @@ mod tests {
                 migration_ended_ms,
                 ..Default::default()
             };
-            assert_eq!(progress(&decision), expected);
+            let json = serde_json::to_value(View::from(decision)).unwrap();
+            assert_eq!([&json["state"], &json["progress"]], [expected; 2]);
         }
     }
 

@@ -1,7 +1,7 @@
 //! `tidewater volume key`.
 
 use serde::Serialize;
-use tidewater_client::{Error, MetaCode, keys::Key};
+use tidewater_client::{Error, MetaCode, Reason, keys::Key};
 
 use crate::{
     commands::{
@@ -46,8 +46,14 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Add { name, new, key } => {
             let volume = context.cluster.volume(name);
             let secret = key.required()?;
-            let added = volume.add_key(&secret, &new.secret()?, new.label()).await;
-            context.output.one(&View::from(added.map_err(failed)?))
+            let new_secret = new.secret()?;
+            let find = async || match volume.keys(Some(&new_secret)).await {
+                Err(error) if error.reason() == Some(Reason::WrongKey) => Ok(None),
+                keys => new.matching(keys.map_err(failed)?.into_iter().find(|key| key.is_current)),
+            };
+            let add =
+                async || volume.add_key(&secret, &new_secret, new.label()).await.map_err(failed);
+            context.output.one(&new.repeat.ensure(find, add).await?.map(View::from))
         }
         Verb::List { name, key } => {
             let keys = context.cluster.volume(name).keys(key.secret()?.as_ref()).await;

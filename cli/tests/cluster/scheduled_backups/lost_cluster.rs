@@ -10,6 +10,7 @@ use crate::{
     golden::pin,
     on_tls::{reran_on_tls, with_certificates},
     operations::section,
+    s3,
     tool::have,
 };
 
@@ -23,7 +24,7 @@ const SETTINGS: &str = r#"
         'redirector = "--tcp sql=127.0.0.1:1"' >pg.toml
     tidewater program apply pg.toml
     tidewater policy create standard --prefix pg/ --prefix web/ --every 300d --repo $TIDEWATER_BACKUP_REPO --no-service
-    tidewater volume set web/a --weight 200
+    tidewater volume set web/a --weight 200 --label team=web
     tidewater volume set unsaved --weight 300
     tidewater snapshot schedule set web/a --every 300d --keep 2
     tidewater slo set --volume pg/data --p99 10s
@@ -138,6 +139,8 @@ fn lost_cluster_returns_with_its_settings_and_without_its_deleted_volumes() {
         "tidewater cert issue app --role program --volume 'web/*' --out DIR"
     );
     assert!(!format!("{plan:?}").contains("thief"), "{plan:#?}");
+    let service = plan.iter().find(|(row, _)| row.starts_with("manual backup-service "));
+    assert!(service.unwrap().1.contains("`tidewater policy set standard`"), "{plan:#?}");
     let earlier = detail(&plan, "skipped volume web/gone").split('`').nth(1).unwrap();
     detail(&restore(&new, &format!("--dry-run {earlier}")), "planned volume web/gone");
 
@@ -182,4 +185,38 @@ fn lost_cluster_returns_with_its_settings_and_without_its_deleted_volumes() {
         "{{ ! {RESTORE} --yes --from {}; }} 2>&1 | grep 'already has volume'",
         &old[..8]
     ));
+}
+
+#[test]
+fn settings_in_a_remote_bucket_follow_changes_and_restore_the_cluster() {
+    let Some(weed) = s3::binary() else { return };
+    let shared = tempfile::tempdir().unwrap();
+    let mut old = Site::start(shared.path(), &["web/a", "web/gone"]);
+    let mut new = Site::start(shared.path(), &[]);
+    let (_server, relay) = s3::start_remote(&weed, &mut old.shell, shared.path(), 16 * MIB);
+    s3::connect(&mut new.shell, relay.port(), s3::WRITER);
+    for site in [&mut old, &mut new] {
+        site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}/lost", s3::BUCKET));
+    }
+    old.shell.run(
+        "head -c 32 /dev/urandom | base64 >volume.key
+         tidewater volume create web/secret --size 1MiB --replicas 1 --key-file volume.key
+         tidewater volume migrate web/a --to s1 --wait
+         tidewater policy create web --prefix web/ --every 300d --repo $TIDEWATER_BACKUP_REPO --no-service",
+    );
+    let service = old.schedule("--policies");
+    let plan = format!("{RESTORE} --dry-run");
+    new.shell.await_code(&format!("{plan} | grep -c '^planned  *volume  ' | grep -x 3"), 0);
+    old.shell.run("tidewater volume set web/a --weight 200");
+    old.shell.await_code("tidewater volume delete web/gone --yes", 0);
+    new.shell.await_code(&format!("{plan} | grep 'web/gone.*was deleted'"), 0);
+    let expected = settings(&old);
+    drop((service, old));
+
+    new.shell.run(&format!("{{ ! {RESTORE} --yes; }} 2>&1 | grep 'may still be running'"));
+    let rows = restore(&new, "--yes --force --timeout 1m");
+    assert!(detail(&rows, "manual pin web/a").contains("pinned to s1"));
+    detail(&rows, "manual volume-key web/secret");
+    assert_eq!(["web/a", "web/gone"].map(|name| new.first_byte(name)), [Some(1), None]);
+    assert_eq!(settings(&new), expected);
 }

@@ -47,6 +47,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&[Role::Admin, Role::Server], "Snapshots/LockGroupRollback Snapshots/FinishGroupRollback"),
     (&[Role::Admin, Role::Server, Role::Viewer], "Snapshots/ListSnapshotGroup"),
     (&Role::ALL, "Jobs/ListLiveSources"),
+    (&Role::ALL, "Failovers/ListIscsiTargets"),
+    (&[Role::Admin, Role::Server, Role::Program], "Failovers/ReportIscsiHost"),
     (&[Role::Admin], "Health/SetWebhook Health/TestWebhook Health/ListWebhooks Health/ExposeMetrics"),
     (&Role::ALL, "Certificates/RenewCertificate"),
     (&[Role::Admin], "Certificates/SetIssuer Certificates/GetIssuer Certificates/IssueCertificate"),
@@ -79,7 +81,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Volumes/StartMigration Volumes/PauseMigration Volumes/ResumeMigration Volumes/RollBackMigration
          Certificates/CreateJoinToken Certificates/ListJoinTokens Certificates/DeleteJoinToken
-         Volumes/SetVolumeLimits Volumes/SetQuota
+         Volumes/SetVolumeLimits Volumes/SetVolumeLabels Volumes/SetQuota
          Volumes/CreateVolume Volumes/CloneSnapshot Volumes/ResizeVolume Volumes/SetDefaultReplicas
          Volumes/SetReplicas Volumes/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Standbys/PrepareStandby Standbys/ExpectStandby Standbys/BeginStandbyUpdate Standbys/CommitStandbys

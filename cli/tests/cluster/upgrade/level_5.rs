@@ -8,6 +8,7 @@ use super::{
     level_4::check_secret, unpack, written,
 };
 use crate::{
+    migration::run,
     scene::four_servers,
     shell::Shell,
     telemetry::{await_output, ok},
@@ -55,6 +56,12 @@ fn level_5_cluster_keeps_its_copied_chunks_and_policies_across_finalize() {
     cluster.start_all().unwrap();
     await_oldest_level(&cluster);
     check(&mut cluster, "before");
+    for command in
+        ["volume set copied", "volume create new --size 1MiB", "snapshot clone copied@first new"]
+    {
+        let refusal = run(&cluster, &format!("{command} --label a=1")).expect_code(4).stderr;
+        assert!(refusal.contains("feature level 6"), "{command}: {refusal}");
+    }
 
     finalize(&cluster);
     cluster.destage().unwrap();

@@ -6,7 +6,7 @@ mod slot;
 use std::collections::BTreeMap;
 
 pub(crate) use tidewater_client::keys::slot::Unlocked;
-use tidewater_client::keys::slot::{KEYS_MAX, check_label};
+use tidewater_client::keys::slot::{KEYS_MAX, Slot, check_label};
 pub use tidewater_client::keys::{Key, SecretKind};
 
 pub use self::secret::Secret;
@@ -50,6 +50,18 @@ impl Repository {
         Ok(files.into_iter().map(|(path, _)| path).collect())
     }
 
+    async fn slot_of(&self, secret: &Secret) -> Result<Option<Slot>, Error> {
+        let master_id = &self.unlocked()?.slot.master_id;
+        let opened = Slots::read(&self.store).await?.unlock(master_id, secret).await;
+        Ok(opened.map(|Unlocked { slot, .. }| slot))
+    }
+
+    /// The key that `secret` opens, if any.
+    pub async fn key_of(&self, secret: &Secret) -> Result<Option<Key>, Error> {
+        let unlocked = self.unlocked()?;
+        Ok(self.slot_of(secret).await?.map(|slot| unlocked.describe(&slot.id, Some(&slot))))
+    }
+
     /// Lets `secret` open the repository too.
     pub async fn add_key(&self, secret: &Secret, label: &str) -> Result<Key, Error> {
         let unlocked = self.unlocked()?;
@@ -61,8 +73,7 @@ impl Repository {
                 .hint("`tidewater backup key remove` removes a key"));
         }
         // With two keys, a secret would still work after the removal of one.
-        let slots = Slots::read(&self.store).await?;
-        if let Some(Unlocked { slot, .. }) = slots.unlock(&unlocked.slot.master_id, secret).await {
+        if let Some(slot) = self.slot_of(secret).await? {
             let message =
                 format!("the new {} is already key {} of repository {name}", slot.kind, slot.id);
             return Err(Error::new(ErrorKind::Conflict, message));

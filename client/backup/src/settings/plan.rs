@@ -20,7 +20,7 @@ pub struct Planned {
     pub name: String,
     /// The volume's last known replication factor.
     pub replicas: u32,
-    /// The backup, with the newest key slots of its volume.
+    /// The backup, with the newest key slots of its volume, and without labels if the settings have later ones.
     pub backup: Backup,
     /// The id of a newer backup that is damaged, or is not part of a complete group.
     pub passed_over: Option<String>,
@@ -66,10 +66,13 @@ pub struct Plan {
 }
 
 /// Whether the volume of `backup` still existed after `document` was written. The index alone would mislead if the log has
-/// gone back since the backup.
+/// gone back since the backup, so the volume's id or the clock must agree. Ids keep rising through a restore of the
+/// metadata, and identify a new volume even if the clock was set back.
 fn is_after(backup: &Backup, document: &Document) -> bool {
     let source = &backup.manifest.source;
-    source.snapshot_id > document.settings.index && source.snapshot_ms >= document.settings.taken_ms
+    let settings = &document.settings;
+    source.snapshot_id > settings.index
+        && (source.volume_id > settings.last_volume_id || source.snapshot_ms >= settings.taken_ms)
 }
 
 /// The volumes that should exist, those with the best claim to their name first.
@@ -140,6 +143,7 @@ impl Plan {
         }
 
         let generation = of_cluster().map(|backup| backup.manifest.generation).max();
+        let documented: BTreeSet<_> = chosen.contents().volumes.iter().map(|own| own.id).collect();
         let mut omitted = Vec::new();
         let mut names = BTreeSet::new();
         let mut planned = BTreeMap::new();
@@ -161,6 +165,10 @@ impl Plan {
                     let passed_over = latest.filter(|latest| *latest != backup.id);
                     let mut backup = backup.clone();
                     backup.manifest.source.keys = catalog.newest_slots(&backup);
+                    // The document has the later labels, which lack those that were removed after the backup.
+                    if documented.contains(&id) && !is_after(&backup, chosen) {
+                        backup.manifest.source.labels.clear();
+                    }
                     planned.insert(
                         id,
                         Planned { id, name, replicas, backup, passed_over, apart_from: None },

@@ -367,6 +367,7 @@ impl<'a> Planner<'a> {
             size_bytes,
             replicas: self.scope.replicas.unwrap_or(source.replicas),
             durability: durability.into(),
+            ..Default::default()
         });
         let is_new = standby.is_none();
         Member {

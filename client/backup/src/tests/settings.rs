@@ -11,7 +11,7 @@ use crate::{
     settings::{Document, Omission, Plan, Version, keeper::append},
 };
 
-/// Settings of cluster "a" whose time equals their index.
+/// Settings of cluster "a", which has created nine volumes. Their time equals their index.
 fn settings(index: u64, volumes: &[(u64, &str)]) -> rpc::ClusterSettings {
     let listed = volumes.iter().map(|&(id, name)| rpc::ListedVolume {
         id,
@@ -28,6 +28,7 @@ fn settings(index: u64, volumes: &[(u64, &str)]) -> rpc::ClusterSettings {
         taken_ms: index,
         fingerprint,
         contents: Some(contents),
+        last_volume_id: 9,
     }
 }
 
@@ -65,6 +66,18 @@ fn omitted(plan: &Plan) -> Vec<(&str, Omission)> {
 }
 
 #[test]
+fn a_backup_supplies_the_labels_only_if_the_document_has_no_later_ones() {
+    let newest = document(50, &[(1, "earlier"), (2, "later")]);
+    let mut backups = [backup(1, "earlier", 40, &[]), backup(2, "later", 60, &[])];
+    for backup in &mut backups {
+        backup.manifest.source.labels.insert("key".into(), "value".into());
+    }
+    let planned = plan(&backups, &[], &newest, &newest).groups.into_iter().flatten();
+    let labelled = planned.filter(|one| !one.backup.manifest.source.labels.is_empty());
+    assert_eq!(labelled.map(|one| one.name).collect::<Vec<_>>(), ["later"]);
+}
+
+#[test]
 fn stale_list_gains_later_volumes_and_revives_no_deleted_one() {
     let newest =
         document(50, &[(1, "renamed"), (3, "empty"), (4, "standby"), (5, "reused"), (8, "old")]);
@@ -97,6 +110,17 @@ fn stale_list_gains_later_volumes_and_revives_no_deleted_one() {
         ("standby", Omission::Standby),
     ];
     assert_eq!(omitted(&plan), expected);
+}
+
+#[test]
+fn volume_created_after_the_list_is_restored_although_the_clock_was_set_back() {
+    let newest = document(50, &[(1, "db")]);
+    let mut backups =
+        [backup(1, "db", 10, &[]), backup(9, "deleted", 40, &[]), backup(10, "new", 60, &[])];
+    backups[2].manifest.source.snapshot_ms = 5;
+    let plan = plan(&backups, &[], &newest, &newest);
+    assert_eq!(restored(&plan), ["db=db@10", "new=new@60"]);
+    assert_eq!(omitted(&plan), [("deleted", Omission::Deleted)]);
 }
 
 #[test]

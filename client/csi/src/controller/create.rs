@@ -256,6 +256,7 @@ async fn begin(
         snapshot: snapshot.name,
         name: name.to_owned(),
         size_bytes: None,
+        ..Default::default()
     };
     backend.cluster.clone_snapshot(request).await.map_err(|error| of_meta(&action, &error))
 }

@@ -67,7 +67,7 @@ impl Backend {
     }
 
     async fn volumes(&self) -> Result<Vec<rpc::Volume>, Status> {
-        let listed = self.cluster.list_volumes(rpc::ListVolumesRequest { trash: false }).await;
+        let listed = self.cluster.list_volumes(rpc::ListVolumesRequest::default()).await;
         Ok(listed.map_err(|error| of_meta("list the volumes", &error))?.volumes)
     }
 

@@ -105,7 +105,11 @@ impl Driver {
 
     /// The names of the volumes that Tidewater has, hidden or not.
     async fn stored(&self, trash: bool) -> Vec<String> {
-        let listed = self.cluster.list_volumes(rpc::ListVolumesRequest { trash }).await.unwrap();
+        let listed = self
+            .cluster
+            .list_volumes(rpc::ListVolumesRequest { trash, ..Default::default() })
+            .await
+            .unwrap();
         listed.volumes.into_iter().map(|volume| volume.name).collect()
     }
 

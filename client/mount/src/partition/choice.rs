@@ -57,10 +57,7 @@ impl Contents {
 
     /// Finds the logical volume called `GROUP/VOLUME`, or the only one called `VOLUME`.
     fn named(&self, wanted: &str) -> Result<LogicalVolume> {
-        let is_wanted = |volume: &&LogicalVolume| {
-            volume.name == wanted
-                || volume.name.split_once('/').is_some_and(|(_, name)| name == wanted)
-        };
+        let is_wanted = |volume: &&LogicalVolume| volume.is_called(wanted);
         let matches: Vec<_> = self.logical_volumes.iter().filter(is_wanted).collect();
         if let [volume] = matches[..] {
             return Ok(volume.clone());

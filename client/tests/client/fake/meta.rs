@@ -116,7 +116,6 @@ meta! {
         report_deleted(ReportDeletedRequest) -> Empty;
         report_copies(ReportCopiesRequest) -> Empty;
         finish_restore(FinishRestoreRequest) -> Empty;
-        list_volumes(ListVolumesRequest) -> ListVolumesReply;
         get_volume(GetVolumeRequest) -> Volume;
         rename_volume(RenameVolumeRequest) -> Volume;
         delete_volume(DeleteVolumeRequest) -> Volume;
@@ -127,6 +126,15 @@ meta! {
         remove_program(RemoveProgramRequest) -> Empty;
         move_primary(MovePrimaryRequest) -> Segment;
         list_events(ListEventsRequest) -> ListEventsReply;
+    }
+
+    /// Ignores the request, as release 0.4.0 ignores filters and pages.
+    async fn list_volumes(
+        &self,
+        _: Request<rpc::ListVolumesRequest>,
+    ) -> Result<Response<rpc::ListVolumesReply>, Status> {
+        let volumes = vec![volume(&*self.called()?)];
+        Ok(Response::new(rpc::ListVolumesReply { volumes, ..Default::default() }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<rpc::WatchReply, Status>> + Send>>;

@@ -168,6 +168,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Failovers", "ListSupervisedPrograms") => {
             or_program!(READ, |s, r: SupervisedProgramsRequest| s.program(&r.name))
         }
+        // The handlers limit these to the targets for which a program may act.
+        ("Failovers", "ListIscsiTargets") => only(ANY),
+        ("Failovers", "ReportIscsiHost") => only(&[Role::Admin, Role::Server, Role::Program]),
         ("Failovers", "AgentHeartbeat") => {
             or_program!(USE, |s, r: AgentHeartbeatRequest| s.program(&r.program))
         }
@@ -297,6 +300,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Volumes", "CreateVolume" | "CloneSnapshot" | "ResizeVolume") => only(ADMIN),
         // A program must not raise its own limits.
         ("Volumes", "SetVolumeLimits") => only(ADMIN),
+        // Orchestrators decide by labels who owns a volume.
+        ("Volumes", "SetVolumeLabels") => only(ADMIN),
         ("Volumes", "SetDefaultReplicas" | "SetQuota") => only(ADMIN),
         ("Volumes", "ListQuotas") => only(READ),
         ("Volumes", "ListMigrations" | "GetMigration") => only(READ),

@@ -63,6 +63,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::StandbyChanged
         | K::JoinTokenChanged
         | K::LimitsChanged
+        | K::LabelsChanged
         | K::KeysChanged
         | K::QuotaChanged
         | K::LayoutChanged

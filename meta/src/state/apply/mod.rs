@@ -18,6 +18,7 @@ mod inventory;
 pub(crate) mod job;
 pub(crate) mod join;
 mod keys;
+mod labels;
 mod layout;
 mod limits;
 mod live;
@@ -166,6 +167,7 @@ pub(crate) fn apply(state: &mut ClusterState, revision: Revision, proposal: &Pro
         Command::FinishRestore { without } => restore::finish(step, without),
         Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
+        Command::ChangeLabels(change) => labels::change(step, change),
         Command::SetKeys(wanted) => keys::set(step, wanted),
         Command::PublishRevocations(args) => revocations::publish(step, args),
         Command::Certificates(op) => certificates::apply(step, op),

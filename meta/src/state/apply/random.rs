@@ -198,6 +198,15 @@ fn keys_command(name: &str, id: u64, generation: u64, kind: u8) -> Command {
     }
 }
 
+fn labels_command(name: String, kind: u8) -> Command {
+    let labels = [(format!("k{}", kind % 2), kind.to_string())].into();
+    if kind == 0 {
+        return Command::CreateVolume(CreateVolume { labels, ..volume(&name, 3) });
+    }
+    let remove = vec![format!("k{}", 1 - kind % 2)];
+    Command::ChangeLabels(crate::state::labels::ChangeLabels { volume: name, set: labels, remove })
+}
+
 fn certificates_command(name: String, kind: u8) -> Command {
     use crate::state::certificates::{LineRow, ListOrder, Op};
     let uris = vec!["urn:tidewater:role:server".to_owned()];
@@ -308,6 +317,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
         1 => (name(), 0_u8..6).prop_map(|(name, kind)| Step::Fixed(protection_command(name, kind))),
         2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
+        1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(labels_command(name, kind))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(certificates_command(name, kind))),
         2 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(monitoring_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),

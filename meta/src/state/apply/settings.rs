@@ -9,6 +9,7 @@ use crate::state::{
     command::{Command, Proposal},
     erasure,
     failover::{self, Definition},
+    labels::ChangeLabels,
     layout, limits,
     outcome::{Applied, Outcome, Rejected},
     predict, protection, quota,
@@ -135,6 +136,9 @@ fn commands(
         }
         Value::VolumeLimits(limits) => {
             Command::Limits(limits::Op::Set { volume: volume()?, changes: limits.changes() })
+        }
+        Value::VolumeLabels(set) => {
+            Command::ChangeLabels(ChangeLabels { volume: volume()?, set, remove: Vec::new() })
         }
         Value::QuotaBytes(limit_bytes) => {
             Command::Quota(quota::Op::Prefix { prefix: name, limit_bytes: Some(limit_bytes) })

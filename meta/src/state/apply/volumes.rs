@@ -4,11 +4,12 @@
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, SEGMENT_BYTES, VOLUME_BYTES_MAX},
     ids::{Revision, Token, VolumeId},
+    labels::Labels,
 };
 
 use super::{
-    Step, erasure, events::Note, failover, keys, live, migration, old_logs::records_sizes, predict,
-    quota, sets, snapshot, standby::guards, templates,
+    Step, erasure, events::Note, failover, keys, labels, live, migration, old_logs::records_sizes,
+    predict, quota, sets, snapshot, standby::guards, templates,
 };
 use crate::state::{
     ClusterState,
@@ -82,6 +83,7 @@ pub(super) fn check_all_new(
     if state.volumes.len() + volumes.len() > VOLUMES_MAX {
         return Err(Rejected::LimitReached { what: Limit::Volumes, limit: VOLUMES_MAX });
     }
+    labels::check(state, volumes.iter().map(|args| &args.labels), &Labels::new())?;
     quota::check_new(state, volumes, None)
 }
 
@@ -114,6 +116,7 @@ pub(super) fn insert(step: &mut Step<'_>, args: &CreateVolume) -> VolumeId {
     step.state.index.names.insert(args.name.clone(), id);
     step.state.volumes.insert(id, volume);
     keys::put(step, id, args.keys.clone());
+    labels::put(step, id, args.labels.clone());
     id
 }
 
@@ -272,6 +275,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     step.state.policies.standbys.rows.remove(&id);
     super::limits::forget_volume(step, id);
     keys::put(step, id, None);
+    labels::replace(step.state, id, Labels::new());
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
     step.state.policies.slo.volumes.remove(&id);

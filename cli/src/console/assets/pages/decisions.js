@@ -32,16 +32,14 @@ const UTILIZATION_MAX = 0.8;
 /** @type {(seconds: number | null) => string} */
 const overload = (seconds) => duration(seconds == null ? null : Math.max(seconds, 0) * 1000);
 
-/** A handover has no migration, and takes effect when it starts. @type {(decision: Decision) => string} */
-const progress = ({ action, state, migrationState, progress }) =>
-  action === "handover" && state === "started" ? "handed over" : (migrationState ?? progress);
+/** Whether the move has begun, and may have ended since. @type {(state: string) => boolean} */
+export const hasStarted = (state) => !/^(shadow|pending|vetoed|expired)$/.test(state);
 
 /** @type {(decision: Decision) => HTMLElement} */
-export function stateBadge(decision) {
-  const text = progress(decision);
-  if (text === "pending") return badge("warning", "awaits approval");
-  if (/^(shadow|vetoed|expired|cancelled|ended)$/.test(text)) return badge("muted", text);
-  return badge(text.startsWith("roll") ? "warning" : /^(done|handed over)$/.test(text) ? "good" : "active", text);
+export function stateBadge({ state }) {
+  if (state === "pending") return badge("warning", "awaits approval");
+  if (/^(shadow|vetoed|expired|cancelled|ended)$/.test(state)) return badge("muted", state);
+  return badge(state.startsWith("roll") ? "warning" : state === "done" ? "good" : "active", state);
 }
 
 /** @type {(decision: Decision) => string} */
@@ -54,7 +52,7 @@ export const move = ({ sources, targets }) => `${servers(sources)} → ${servers
 function change(decision, field, format) {
   const [before, after] = [decision.before[field], decision.after[field]];
   if (after == null) {
-    const reason = decision.state !== "started" ? "not moved" : decision.paid == null ? "measuring" : MISSING;
+    const reason = !hasStarted(decision.state) ? "not moved" : decision.paid == null ? "measuring" : MISSING;
     return element("span", {}, `${format(before)} → `, toned("muted", reason));
   }
   // A move that paid and overloaded no server is harmless, even if a figure rose.
@@ -96,7 +94,7 @@ function verdictButtons({ id, volume, state }) {
   const fixed = { volume, id: `${id}` };
   return [
     state === "pending" && actionButton("Approve", "decision-approve", { fixed }, "primary"),
-    /^(pending|started)$/.test(state) && actionButton("Veto", "decision-veto", { fixed }),
+    (state === "pending" || hasStarted(state)) && actionButton("Veto", "decision-veto", { fixed }),
   ];
 }
 
@@ -121,7 +119,7 @@ const decisionList = (decisions) => [
       ),
       textColumn("Reason", (one) => `${one.reason} ${one.action}`),
       textColumn("Move", move),
-      textColumn("State", progress, stateBadge),
+      textColumn("State", (one) => one.state, stateBadge),
       ...actionColumn((/** @type {Decision} */ one) => one.state === "pending" && verdictButtons(one)),
       changeColumn("p99 before → after", "p99Seconds", latency),
       changeColumn("Load before → after", "utilization", percent),
@@ -254,7 +252,7 @@ export function decision(summary, id) {
       Explain: command("explain decision", [one.id]),
       Approve: one.state === "pending" && command("decision approve", [one.id]),
       [one.state === "pending" ? "Reject" : "Undo"]:
-        /^(pending|started)$/.test(one.state) && command("decision veto", [one.id]),
+        (one.state === "pending" || hasStarted(one.state)) && command("decision veto", [one.id]),
     }),
   ]);
   return [

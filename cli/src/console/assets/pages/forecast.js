@@ -7,7 +7,7 @@ import { figureColumn, localList, textColumn } from "../list.js";
 import { address } from "../route.js";
 import { read } from "../store.js";
 import { badge, empty, facts, heading, link, loaded, note, panel, serverLink, toned, volumeLink } from "../widgets.js";
-import { stateBadge } from "./decisions.js";
+import { hasStarted, stateBadge } from "./decisions.js";
 import { spaceColumn } from "./servers.js";
 
 /** The utilisations at which the next colour starts. */
@@ -37,7 +37,7 @@ function moves(nowMs) {
   );
   const decided = (read("decisions").value?.items ?? []).flatMap((one) => {
     const isPlanned = one.state === "pending" || running.has(one.id) || (one.state === "shadow" && one.peakMs > nowMs);
-    if (!isPlanned && (one.state !== "started" || /^(roll|cancel)/.test(one.migrationState ?? ""))) return [];
+    if (!isPlanned && (!hasStarted(one.state) || /^(roll|cancel)/.test(one.migrationState ?? ""))) return [];
     const verb =
       one.state === "pending" ? "decision approve" : one.state === "shadow" ? "explain decision" : "decision veto";
     const timeMs = isPlanned ? Math.max(one.peakMs, nowMs) : one.createdMs;

@@ -119,7 +119,9 @@ function settings({ volume, slo }) {
       program ? link(program, "programs", program) : "unnamed",
       ` (${[instance, host && `on ${host}`, mode].filter(Boolean).join(", ")})`,
     ]);
+  const labels = Object.entries(volume.labels ?? {}).map(([key, value]) => element("div", {}, `${key}=${value}`));
   return facts({
+    Labels: labels.length > 0 && labels,
     "Attached by":
       holders.length > 0
         ? [joined(holders), attachments.length > 5 && ` and ${attachments.length - 5} more`]

@@ -167,7 +167,7 @@ impl Evictor<'_> {
         if suspects.is_empty() {
             return Ok(());
         }
-        let listed = self.cluster.list_volumes(rpc::ListVolumesRequest { trash: false }).await;
+        let listed = self.cluster.list_volumes(rpc::ListVolumesRequest::default()).await;
         let volumes = listed.map_err(|error| of_meta("list the volumes", &error))?.volumes;
         let persistent = self.volumes.state();
         let inventory = Inventory::new(persistent.iter().map(AsRef::as_ref), &volumes);

@@ -196,6 +196,7 @@ fn xfs_grows_online_and_a_larger_clone_mounts_beside_it() {
         snapshot: "s".to_owned(),
         name: clone.id.clone(),
         size_bytes: None,
+        ..Default::default()
     };
     cluster.block_on(control.clone_snapshot(request)).unwrap();
     clone.resize(&cluster, 640 * MIB);

@@ -45,7 +45,13 @@ impl LogicalVolume {
         self.pieces[0]
     }
 
-    pub(super) fn uses_partition(&self, number: u32) -> bool {
+    /// Whether `name` is this volume's, as `GROUP/VOLUME` or as `VOLUME`.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.name.split_once('/').is_some_and(|(_, own)| own == name)
+    }
+
+    /// Whether any of the volume's data is in the partition with this number.
+    pub fn uses_partition(&self, number: u32) -> bool {
         self.pieces.iter().any(|piece| piece.number == number)
     }
 

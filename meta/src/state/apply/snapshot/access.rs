@@ -3,6 +3,7 @@
 
 use tidewater_proto::{
     ids::{SessionId, VolumeId},
+    labels::Labels,
     snapshot::Origin,
 };
 
@@ -129,9 +130,10 @@ pub(super) fn clone(
     snapshot: &str,
     name: &str,
     size_bytes: Option<u64>,
+    labels: &Labels,
 ) -> Outcome {
     let parent = readable_named(step.state, volume, snapshot)?;
-    let args = plan_clone(step.state, parent, name, size_bytes)?;
+    let args = plan_clone(step.state, parent, name, size_bytes, labels.clone())?;
     create_clone(step, parent, &args)
 }
 
@@ -141,6 +143,7 @@ pub(super) fn plan_clone(
     parent: SnapshotKey,
     name: &str,
     size_bytes: Option<u64>,
+    labels: Labels,
 ) -> Result<CreateVolume, Rejected> {
     let clones = &state.snapshots.clones;
     let up = |volume: &VolumeId| clones.get(volume).map(|row| row.parent.volume);
@@ -158,7 +161,7 @@ pub(super) fn plan_clone(
         return Err(Rejected::invalid(message));
     }
     let keys = state.key_slots(id).cloned();
-    Ok(CreateVolume { name: name.to_owned(), size_bytes, replicas, durability, keys })
+    Ok(CreateVolume { name: name.to_owned(), size_bytes, replicas, durability, keys, labels })
 }
 
 pub(super) fn create_clone(

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use tidewater_proto::labels::Labels;
+
 use super::{Step, access, volumes};
 use crate::state::{
     ClusterState,
@@ -35,11 +37,16 @@ pub(crate) fn members(
 }
 
 /// Creates all of the clones, or none.
-pub(super) fn clone(step: &mut Step<'_>, clones: &[(SnapshotKey, String)]) -> Outcome {
+pub(super) fn clone(
+    step: &mut Step<'_>,
+    clones: &[(SnapshotKey, String)],
+    labels: &Labels,
+) -> Outcome {
     let state = &*step.state;
     let is_created = |(parent, name): &(SnapshotKey, String)| {
-        let row = state.volume_named(name).and_then(|row| state.snapshots.clones.get(&row.id));
-        row.is_some_and(|row| row.parent == *parent)
+        let Some(id) = state.volume_named(name).map(|row| row.id) else { return false };
+        state.snapshots.clones.get(&id).is_some_and(|row| row.parent == *parent)
+            && labels.iter().all(|(key, value)| state.labels_of(id).get(key) == Some(value))
     };
     if clones.iter().all(is_created) {
         return Ok(Applied::Unchanged);
@@ -47,8 +54,9 @@ pub(super) fn clone(step: &mut Step<'_>, clones: &[(SnapshotKey, String)]) -> Ou
     if clones.iter().map(|(_, name)| name).collect::<BTreeSet<_>>().len() < clones.len() {
         return Err(Rejected::invalid("each clone needs a name of its own"));
     }
-    let planned =
-        clones.iter().map(|(parent, name)| access::plan_clone(state, *parent, name, None));
+    let planned = clones
+        .iter()
+        .map(|(parent, name)| access::plan_clone(state, *parent, name, None, labels.clone()));
     let planned: Vec<_> = planned.collect::<Result<_, _>>()?;
     volumes::check_all_new(state, &planned)?;
     for ((parent, _), args) in clones.iter().zip(&planned) {

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use tidewater_proto::{
     feature_level::RELEASE_0_5,
     ids::VolumeId,
+    labels::Labels,
     snapshot::{Cut, SnapshotSet},
 };
 
@@ -56,14 +57,19 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
         Op::DeleteOwn { volume, name, owner } => delete_own(step, volume, name, owner),
         Op::Release { volume, name } => release(step, volume, name),
-        Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name, None),
+        Op::Clone { volume, snapshot, name } => {
+            access::clone(step, volume, snapshot, name, None, &Labels::new())
+        }
         Op::SizedClone { volume, snapshot, name, size_bytes } => {
-            access::clone(step, volume, snapshot, name, Some(*size_bytes))
+            access::clone(step, volume, snapshot, name, Some(*size_bytes), &Labels::new())
+        }
+        Op::LabelledClone { volume, snapshot, name, size_bytes, labels } => {
+            access::clone(step, volume, snapshot, name, *size_bytes, labels)
         }
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
         }
-        Op::CloneGroup(clones) => group::clone(step, clones),
+        Op::CloneGroup { clones, labels } => group::clone(step, clones, labels),
         Op::FinishRollback { session } => rollback::finish(step, &[*session]),
         Op::LockGroupRollback(sessions) => rollback::lock(step, sessions),
         Op::FinishGroupRollback(sessions) => rollback::finish(step, sessions),

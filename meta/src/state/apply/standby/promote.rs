@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Serialize, de::DeserializeOwned};
-use tidewater_proto::{ids::VolumeId, template::retired_name};
+use tidewater_proto::{ids::VolumeId, labels::Labels, template::retired_name};
 
 use super::{Step, attachments, guards, note, snapshot, volumes};
 use crate::state::{
     ClusterState,
-    apply::{old_logs, predict::update_standing},
+    apply::{labels, old_logs, predict::update_standing},
     command::CreateVolume,
     outcome::{Applied, Outcome, Rejected},
     snapshot::{CloneRow, SnapshotKey},
@@ -102,11 +102,18 @@ fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<Volume
     let old = parent.volume;
     let size_bytes = step.state.snapshots.rows.get(&parent)?.size_bytes;
     let keys = step.state.key_slots(old).cloned();
+    let labels = labels::replace(step.state, old, Labels::new());
     let row = step.state.volumes.get_mut(&old)?;
     let retired = retired_name(&row.name, old);
     let name = std::mem::replace(&mut row.name, retired.clone());
-    let args =
-        CreateVolume { name, size_bytes, replicas: row.replicas, durability: row.durability, keys };
+    let args = CreateVolume {
+        name,
+        size_bytes,
+        replicas: row.replicas,
+        durability: row.durability,
+        keys,
+        labels,
+    };
     step.state.index.names.insert(retired, old);
     snapshot::abort_cut_of(step, old);
     let probes = step.state.attachments_of(old).filter(|row| row.is_probe());
