@@ -1,6 +1,6 @@
 //! Lists what a repository cannot bring back, and the operator must supply.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_backup::settings::Plan;
 use tidewater_client::rpc;
@@ -39,16 +39,22 @@ pub(super) fn rows(contents: &rpc::SettingsContents, plan: &Plan) -> Vec<Row> {
     for program in of_kind("program") {
         let name = quoted(&program.name);
         let detail = format!(
-            "is stopped; run `tidewater program install {name}` on its hosts, and then `tidewater program start {name}`"
+            "comes back stopped; run `tidewater program install {name}` on its hosts, and then `tidewater program start {name}`"
         );
         add("program", &program.name, detail);
     }
-    let policies = of_kind("policy").filter_map(|own| serde_json::from_str(&own.value).ok());
-    let repositories: BTreeSet<_> =
-        policies.map(|own: rpc::PolicySettings| own.repository).collect();
-    for repository in repositories.iter().filter(|repository| !repository.is_empty()) {
-        let detail = "needs a running `tidewater backup schedule --policies`, with the repository's key and credentials";
-        add("backup-service", repository, detail.to_owned());
+    // One service serves all policies of a repository, so any of them can set it up.
+    let repository_and_name = |policy: &rpc::Setting| {
+        let settings: rpc::PolicySettings = serde_json::from_str(&policy.value).ok()?;
+        (!settings.repository.is_empty()).then(|| (settings.repository, policy.name.clone()))
+    };
+    let policies: BTreeMap<_, _> = of_kind("policy").filter_map(repository_and_name).collect();
+    for (repository, policy) in &policies {
+        let detail = format!(
+            "on one host, run `tidewater policy set {}` with this repository's --repo, key and credentials",
+            quoted(policy)
+        );
+        add("backup-service", repository, detail);
     }
     let detail = "gateways, mounts, webhooks, monitoring, other backup schedules, and Kubernetes or Proxmox objects";
     add("hosts", "", format!("set up again, if you had any: {detail}"));
