@@ -231,8 +231,10 @@ impl Table {
     }
 
     /// Empties the table. A cut that is being prepared may still be added, and must then be tentative (INV-CUT).
+    /// A clone keeps its own chunks, which a copy-up would otherwise replace (INV-INHERIT).
     pub(super) fn reset(&mut self, origin: Origin) {
-        *self = Self { origin, tentative: self.tentative, ..Self::default() };
+        let own = if origin.is_clone() { std::mem::take(&mut self.own) } else { BTreeSet::new() };
+        *self = Self { origin, own, tentative: self.tentative, ..Self::default() };
     }
 
     pub(super) fn set_own(&mut self, chunk: u32) {

@@ -155,7 +155,7 @@ impl TableStore {
         let next = match self.loading {
             Loading::Running | Loading::Corrupt { rereading: true } | Loading::Done => return,
             Loading::Wanted if !context.stored.holds(TABLE_CHUNK) => {
-                // A clone saves its table before it stores any data. If it has data but no table, it must have been flattened.
+                // A clone saves its table before it stores any data. `follow` decides about one that has data but no table.
                 if set.origin.is_clone() && context.stored.chunks().is_empty() {
                     self.table.assume_origin(set.origin);
                 }
@@ -249,6 +249,16 @@ impl TableStore {
                 if recorded.is_clone() && context.stored.chunks().is_empty() =>
             {
                 self.table.assume_origin(set.origin);
+            }
+            // A salvaged replica may have lost its table, and the data that it lacks must not read as zeroes. This is
+            // also right if the restore has finished without the record's knowledge, because a segment that never had
+            // a table has only zeroes in the source.
+            (Origin::Empty, Origin::Restore { .. }) if !self.is_stored => {
+                self.table.assume_origin(set.origin);
+                for chunk in (0..TABLE_CHUNK).filter(|&chunk| context.stored.holds(chunk)) {
+                    self.table.set_own(chunk);
+                }
+                self.save_header();
             }
             (Origin::Empty, recorded) if recorded.is_clone() => {
                 self.table.assume_origin(Origin::Flattened);

@@ -149,8 +149,7 @@ pub(super) fn take_origin(step: &mut Step<'_>, segment: SegmentId, origin: Origi
     let SegmentId { volume, index } = segment;
     match (origin, step.state.jobs.live.get(&volume).map(|row| row.restored)) {
         (Origin::Flattened, Some(true)) => finish(step, volume, REPAIR),
-        // Either a job has resumed a restore that had finished after the metadata backup, or a forced recovery from a
-        // damaged replica lost this segment's version table, and with it the record of what is missing.
+        // A job has resumed a restore that had finished after the metadata backup.
         (Origin::Flattened, Some(false)) => {
             edit_segments(step, volume, |other, set| {
                 if other == index {
