@@ -142,10 +142,14 @@ pub async fn prune(
         pruned.retained_backups = retained.into_iter().collect();
         remove_leftovers(lock, &catalog).await?;
     }
-    pruned.kept_backups = catalog.backups.iter().filter(|b| !removed.contains(&b.id)).count();
+    catalog.backups.retain(|backup| !removed.contains(&backup.id));
+    pruned.kept_backups = catalog.backups.len();
     pruned.removed_backups = removed.into_iter().collect();
 
-    garbage.retain(|(hash, ..)| !live.contains(hash));
+    // Hints are not in `live`, because a backup that lacks them is not damaged. A prune of 0.4.0 removes them.
+    let hints: HashSet<_> =
+        catalog.backups.iter().filter_map(|b| Some(b.manifest.hints?.0)).collect();
+    garbage.retain(|(hash, ..)| !live.contains(hash) && !hints.contains(hash));
     pruned.removed_objects = garbage.len();
     pruned.freed_bytes = garbage.iter().map(|(.., bytes)| bytes).sum();
     let Some(lock) = lock else { return Ok(pruned) };
@@ -188,7 +192,6 @@ async fn add_references<'a>(
     let mut indexes = HashSet::new();
     for Backup { manifest, .. } in backups {
         indexes.extend(manifest.indexes.values().map(|index| index.hash));
-        live.extend(manifest.hints.map(|hints| hints.0));
     }
     live.extend(&indexes);
     let mut done = 0_usize;

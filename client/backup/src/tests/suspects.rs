@@ -3,7 +3,12 @@
 use std::fs;
 
 use super::{Fixture, MIB, QUIET, device};
-use crate::{Base, repository::object_path, suspects, verify};
+use crate::{
+    Base, Manifest,
+    format::HintsRef,
+    repository::{manifest_path, object_path},
+    suspects, verify,
+};
 
 #[tokio::test]
 async fn an_ordinary_backup_repairs_verified_damage() {
@@ -51,4 +56,20 @@ async fn damage_that_cannot_be_marked_is_still_reported() {
     let verified = verify(&f.repository, None, QUIET).await.unwrap();
     assert_eq!(verified.damaged.len(), 1);
     assert!(verified.marking_failure.is_some());
+}
+
+#[tokio::test]
+async fn a_prune_keeps_hints_and_does_not_take_missing_ones_for_damage() {
+    let f = Fixture::new().await;
+    let first = f.create(&device(&[(0, 1)]).await, Base::Objects).await;
+    let other = f.create(&device(&[(0, 2)]).await, Base::Objects).await;
+    // Only a large backup gets hints, so the other backup's chunk stands in for them.
+    let hints = Some(HintsRef(f.repository.cipher.hash(&super::noise(2))));
+    let (id, stored) = Manifest { hints, ..first.manifest }.encode(&f.repository.cipher);
+    f.repository.put_record(&manifest_path(&id), stored).await.unwrap();
+    f.prune(&[&other], false).await.unwrap();
+    fs::remove_file(f.file(2)).expect("the hints remain");
+
+    assert!(!f.prune(&[], false).await.unwrap().had_damage);
+    assert!(suspects::list(&f.repository).await.unwrap().is_empty());
 }
