@@ -555,7 +555,8 @@ impl<D: Dial> Layer<D> {
         self.send_copy(chunk * CHUNK_BYTES, data.unwrap_or_else(hole)).await
     }
 
-    async fn send_copy(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
+    /// Copies up whole blocks of one chunk.
+    pub(crate) async fn send_copy(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
         let part = self.part_at(offset, data.len() as u64);
         let ask = Ask::CopyUp { extent: part.extent, data: Payload::new(part.extent, data) };
         // The primary answers only when the copy is durable, so no flush is owed.

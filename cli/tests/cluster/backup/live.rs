@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tidewater_backup::{Access, LiveBackup, Location, Lock, Repository};
 use tidewater_cli::harness::{Daemon, ExportSpec, wait_until};
 use tidewater_client::{
-    BlockDeviceExt as _, Kind, Open, Volume,
+    BlockDeviceExt as _, Handover, Kind, Open, Volume,
     live::{Ended, Source, SourceError},
 };
 use tidewater_proto::rpc::{
@@ -92,6 +92,19 @@ impl Site {
             job.status().ok_or_else(|| self.shell.printed())
         });
         exited.expect("exits").code()
+    }
+
+    /// Corrupts the object of a chunk that begins with random data, which is stored as it is.
+    fn corrupt_chunk(&self, chunk: usize) {
+        let groups = fs::read_dir(self.cluster.directory().join("repository/objects"));
+        let groups = groups.expect("readable").flatten();
+        let mut objects =
+            groups.flat_map(|group| fs::read_dir(group.path()).expect("readable").flatten());
+        let is_wanted = |object: &fs::DirEntry| {
+            let stored = fs::read(object.path()).expect("readable");
+            stored.windows(64).take(64).any(|start| start == &self.data[chunk * MIB..][..64])
+        };
+        fs::write(objects.find(is_wanted).expect("stored").path(), "corrupt").expect("written");
     }
 
     fn pins(&self) -> usize {
@@ -209,6 +222,40 @@ fn assert_only_the_job_is_obeyed(site: &Site) {
     });
 }
 
+#[test]
+fn a_handover_proceeds_without_its_snapshot_and_a_policy_reports_its_gap() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let (site, _) = backed_up();
+    let mut model = site.data.clone();
+    let repository = site.repository();
+    site.begin(&repository, VOLUME, "copy");
+    site.json("policy create often --prefix copy --every 1s --keep-last 1", 0);
+
+    let options = || Open::exclusive().accepting_handover().io_timeout(LIMIT);
+    let source = site.open("copy", options());
+    site.cluster.block_on(change(&source, &mut model, 6 * MIB, 4096, false));
+    let handover = Handover::to_this_host();
+    let announce = site.cluster.control().announce_handover("copy", &handover);
+    site.cluster.block_on(announce).expect("announced");
+    let destination = site.open("copy", options());
+    site.cluster.block_on(async {
+        // The destination's first write completes the handover.
+        change(&destination, &mut model, 8 * MIB, 4096, false).await;
+        source.write_at(0, vec![9; 4096]).await.expect_err("INV-HANDOVER");
+    });
+    site.await_output("tidewater health", "POLICY_MISSED +warning +copy.*live restore");
+    assert_eq!(site.count("snapshot list copy"), 0);
+
+    // The destination gets missing data, and the policy begins when the restore has finished.
+    let mut job = site.shell.start("tidewater backup restore --resume copy");
+    let found = site.cluster.block_on(destination.read_at(0, SIZE as u32)).expect("read");
+    assert!(found == model, "the destination reads other data");
+    assert_eq!(site.await_exit(&mut job), Some(0));
+    site.await_output("tidewater snapshot list copy", "auto-often");
+}
+
 /// Reads each chunk at once, but delivers those in `held` only when they are removed from it.
 struct Slow<'a> {
     backup: LiveBackup<'a>,
@@ -297,22 +344,16 @@ fn a_damaged_chunk_fails_only_its_reads_and_jobs_are_paused_replaced_and_abandon
     }
     let (site, id) = backed_up();
     let mut model = site.data.clone();
-    let groups =
-        fs::read_dir(site.cluster.directory().join("repository/objects")).expect("readable");
-    let mut objects =
-        groups.flatten().flat_map(|group| fs::read_dir(group.path()).expect("readable").flatten());
-    // Random data is stored as it is.
-    let is_chunk_7 = |object: &fs::DirEntry| {
-        let stored = fs::read(object.path()).expect("readable");
-        stored.windows(64).take(64).any(|start| start == &model[7 * MIB..][..64])
-    };
-    let object = objects.find(is_chunk_7).expect("stored").path();
-    fs::write(object, "corrupt").expect("written");
+    // The volume ends within the second of these chunks.
+    for chunk in [7, SIZE / MIB] {
+        site.corrupt_chunk(chunk);
+    }
 
     let mut first =
         site.shell.start(&format!("tidewater backup restore --live {id} copy >first 2>&1"));
     let mut other = site.shell.start(&format!("tidewater backup restore --live {id} other >other"));
     site.await_output("cat first", "bytes 7340032-8388607 are damaged");
+    site.await_output("cat first", "bytes 25165824-25169919 are damaged");
     site.await_output("tidewater health", "RESTORE_STALLED +error +copy.*7340032-8388607");
     let volume = site.open("copy", Open::exclusive());
     site.cluster.block_on(async {
@@ -333,6 +374,7 @@ fn a_damaged_chunk_fails_only_its_reads_and_jobs_are_paused_replaced_and_abandon
     let mut third = site.shell.start("tidewater backup restore --resume copy");
     assert_eq!(site.await_exit(&mut second), Some(0));
     site.cluster.block_on(change(&volume, &mut model, 7 * MIB, MIB, false));
+    site.cluster.block_on(change(&volume, &mut model, SIZE - 4096, 4096, false));
     assert_eq!(site.await_exit(&mut third), Some(0));
     site.assert_content("copy", &model);
 

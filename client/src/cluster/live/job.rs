@@ -9,7 +9,7 @@ use futures::{
     stream::{self, FuturesUnordered},
 };
 use tidewater_proto::{
-    geometry::CHUNK_BYTES,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES},
     rpc::{self, LiveJobState},
     units::counted,
 };
@@ -220,9 +220,8 @@ impl<'a, S: Source> Job<'a, S> {
 
     /// Reports the damaged ranges if they have changed since the previous pass. Returns whether any range is damaged.
     fn publish_damage(&self) -> bool {
-        let size_bytes = self.described.size_bytes;
         let bytes = |chunks: Range<u64>| {
-            chunks.start * CHUNK_BYTES..size_bytes.min(chunks.end * CHUNK_BYTES)
+            chunks.start * CHUNK_BYTES..self.source_end().min(chunks.end * CHUNK_BYTES)
         };
         let damaged: Vec<_> =
             self.with_queue(|queue| queue.damaged()).into_iter().map(bytes).collect();
@@ -232,6 +231,11 @@ impl<'a, S: Source> Job<'a, S> {
             (self.on)(Event::Damaged(damaged));
         }
         has_damage
+    }
+
+    /// The end of the source's last block.
+    fn source_end(&self) -> u64 {
+        self.described.size_bytes.next_multiple_of(BLOCK_BYTES)
     }
 
     fn advance(&self) {
@@ -276,7 +280,7 @@ impl<'a, S: Source> Job<'a, S> {
                     let sent = self.volume.in_session(send).await;
                     sent.map(|()| Outcome::Copied).map_err(|error| error.to_string())
                 }
-                Err(SourceError::Damaged(_)) => Ok(Outcome::Damaged),
+                Err(SourceError::Damaged(_)) => self.copy_padding(chunk).await,
                 Err(SourceError::Unavailable(failure)) => Err(failure),
                 Err(SourceError::Changed(change)) => return Err(LiveError::SourceChanged(change)),
             };
@@ -290,6 +294,20 @@ impl<'a, S: Source> Job<'a, S> {
                 Ok(Outcome::Failed)
             }
         }
+    }
+
+    /// Copies the zeroes that a damaged chunk has beyond the end of the source. No client may be able to overwrite those
+    /// blocks, and the chunk would then stay inherited for ever.
+    async fn copy_padding(&self, chunk: u64) -> Result<Outcome, String> {
+        let start = self.source_end().max(chunk * CHUNK_BYTES);
+        let end = (chunk + 1) * CHUNK_BYTES;
+        if start < end {
+            let zeroes = BytesMut::zeroed((end - start) as usize).freeze();
+            let send =
+                move |local: LocalVolume| async move { local.send_copy(start, zeroes).await };
+            self.volume.in_session(send).await.map_err(|error| error.to_string())?;
+        }
+        Ok(if start == chunk * CHUNK_BYTES { Outcome::Copied } else { Outcome::Damaged })
     }
 
     /// After `pause`, finds the chunks that have data in the source and are still inherited, at least in part.

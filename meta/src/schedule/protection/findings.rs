@@ -82,7 +82,9 @@ fn gap(
     wall_ms: u64,
 ) -> Option<String> {
     if let Some(due_ms) = missed_since(state, policy, timetable, volume, wall_ms) {
-        return Some(format!("has missed every snapshot since {}", readable_time(due_ms)));
+        let is_restoring = state.jobs.live.contains(&volume);
+        let cause = if is_restoring { ", because it waits for the live restore" } else { "" };
+        return Some(format!("has missed every snapshot since {}{cause}", readable_time(due_ms)));
     }
     let record = state.policy_record(policy.id, volume)?;
     let gap = record.gap.as_ref()?;

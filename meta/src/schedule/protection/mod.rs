@@ -86,7 +86,11 @@ fn missed_since(
     volume: VolumeId,
     wall_ms: u64,
 ) -> Option<u64> {
-    let taken_ms = state.policy_record(policy.id, volume)?.taken_ms;
+    let taken_ms = match state.policy_record(policy.id, volume) {
+        Some(record) => record.taken_ms,
+        // Any other new volume gets its first snapshot at once.
+        None => state.jobs.live.get(&volume)?.started_ms,
+    };
     // A date in the future comes from a clock that has since been corrected.
     let timed_ms = if policy.timed_ms <= wall_ms { policy.timed_ms } else { 0 };
     let due_ms = timetable.slot(taken_ms.max(timed_ms)).end;
