@@ -7,7 +7,7 @@ SHELL := /bin/bash
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb rpm bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
-.PHONY: test-proxmox bench-proxmox
+.PHONY: test-libraries test-proxmox bench-proxmox
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -38,7 +38,7 @@ help:
 	echo "make test-system  the rolling upgrade, the other cluster tests, the simulation and the searches; 25 to 45 minutes, best as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
-	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
+	echo "make install install the binary, the C library, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build the Debian packages: Tidewater with systemd units, and its Proxmox VE plugin"
 	echo "make rpm     build the package for Red Hat 9 and its relatives, and a tar archive of the same files"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
@@ -46,6 +46,7 @@ help:
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 15 minutes, and one build of the last release"
 	echo "make test-proxmox  the Proxmox VE plugin with a guest, as root; with Proxmox's own library: PROXMOX=DIRECTORY"
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
+	echo "make test-libraries  the Rust library from a git URL and the Python wheel, outside the checkout; compiles the client twice"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"
 	echo "make upgrade-test  a rolling upgrade from the last release, under load"
@@ -63,7 +64,7 @@ deps-system:
 	scripts/deps.sh $(test_tools) system browser rpm
 
 deps-lint:
-	scripts/deps.sh build lint deny machete helm ruff mypy
+	scripts/deps.sh build lint deny machete helm ruff mypy cbindgen
 
 build binary: deps-build
 	$(call release)
@@ -80,6 +81,7 @@ install: binary
 	scripts/deps.sh package
 	scripts/install.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(DESTDIR)$(PREFIX)"
 	scripts/install-hook.sh "$(PREFIX)" "$(DESTDIR)"
+	if [ -z "$(DESTDIR)" ] && [ "$$(id -u)" = 0 ]; then /sbin/ldconfig; fi
 
 deb: binary
 	scripts/deps.sh package
@@ -138,6 +140,11 @@ test-vm: deps-test
 	$(rocksdb)
 	exec scripts/test.sh --run-ignored all -E 'test(/^(virtual_machine|guests)::/)' $(ARGS)
 
+test-libraries: deps-test
+	scripts/deps.sh wheel
+	$(rocksdb)
+	exec scripts/test.sh --run-ignored all -E 'test(/^libraries::/)' $(ARGS)
+
 # PROXMOX may name a directory with checkouts of pve-storage and pve-common, which replace the tests' stand-ins.
 with_proxmox = $(if $(PROXMOX),scripts/deps.sh proxmox; export TIDEWATER_PROXMOX_SOURCES="$(abspath $(PROXMOX))")
 
@@ -157,6 +164,7 @@ lint: deps-lint
 	perlcritic --quiet --profile packaging/proxmox/perlcriticrc packaging/proxmox/{lib,t}
 	scripts/lint-console.sh
 	scripts/lint-kubernetes.sh
+	scripts/lint-libraries.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	if cargo machete --version >/dev/null 2>&1; then
@@ -190,7 +198,7 @@ bench: bench-binaries
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
 bench-%: bench-binaries
-	scripts/deps.sh build test $(filter cost,$*) $(if $(filter --ceph,$(ARGS)),ceph) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
+	scripts/deps.sh build test $(filter cost,$*) $(if $(filter bindings,$*),package libnbd) $(if $(filter --ceph,$(ARGS)),ceph) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
 TRACES ?= traces
@@ -205,7 +213,7 @@ eval: eval-traces build
 seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(stuck_volumes_) | test(holders_never_write_together) \
   | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
-long_tests = test(/^(setup|failover|demo|during_restore|red_hat|guests|holders|virtual_machine)::/) | test(fresh_seeds_)
+long_tests = test(/^(setup|failover|demo|during_restore|red_hat|guests|holders|iscsi|virtual_machine)::/) | test(fresh_seeds_)
 
 jepsen: deps-system
 	$(call release,tidewater-jepsen)

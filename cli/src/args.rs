@@ -14,8 +14,9 @@ use tidewater_proto::meta_client::store;
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
-        health, host, job, join, join_token, migration, node, policy, predict, program, quota,
-        schedule, segment, snapshot, standby, status, telemetry, tiering, up, vm, volume, webhook,
+        health, host, iscsi, job, join, join_token, migration, node, policy, predict, program,
+        quota, schedule, segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
+        webhook,
     },
     console,
     failure::{Code, Failure},
@@ -145,6 +146,9 @@ enum Noun {
     /// Connect volumes to libvirt and QEMU
     #[command(subcommand)]
     Vm(vm::Verb),
+    /// Serve volumes over iSCSI, to hosts that cannot run the client
+    #[command(subcommand)]
+    Iscsi(iscsi::Verb),
     /// Create a certificate authority, and issue and revoke certificates
     #[command(subcommand)]
     Cert(cert::Verb),
@@ -301,7 +305,10 @@ fn caller(noun: &Noun) -> Option<Caller> {
 fn load_credentials(directory: &std::path::Path, noun: &Noun) -> Result<tls::Credentials, Failure> {
     let is_service = matches!(
         noun,
-        Noun::Failover(_) | Noun::Telemetry(telemetry::Noun::Agent(_)) | Noun::Backup(_)
+        Noun::Failover(_)
+            | Noun::Iscsi(iscsi::Verb::Run(_))
+            | Noun::Telemetry(telemetry::Noun::Agent(_))
+            | Noun::Backup(_)
     );
     tls::Credentials::load(directory, tls::Mode::Require).map_err(|error| {
         if is_service && error.is_out_of_date {
@@ -371,6 +378,7 @@ fn run(args: Args) -> Result<(), Failure> {
         }
         // Mounts, agents and supervisors handle their own signals.
         noun @ (Noun::Failover(_)
+        | Noun::Iscsi(iscsi::Verb::Run(_))
         | Noun::Telemetry(_)
         | Noun::Snapshot(snapshot::Verb::Mount(_))
         | Noun::Volume(volume::Verb::Mount(_) | volume::Verb::Device(_))) => {
@@ -449,6 +457,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Failover(noun) => failover::run(&context, noun).await,
             Noun::Vm(vm::Verb::Disk(args)) => vm::disk::run(&context, args).await,
             Noun::Console(console::Verb::Login(args)) => console::link::run(&context, args).await,
+            Noun::Iscsi(verb) => Box::pin(iscsi::run(&context, verb)).await,
             Noun::Webhook(verb) => webhook::run(&context, verb).await,
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,

@@ -96,6 +96,7 @@ fn the_fields_of_every_command_are_pinned() {
         "completion",
         "demo",
         "gateway-run",
+        "iscsi-run",
         "meta-restore",
         "meta-run",
         "up",

@@ -8,7 +8,10 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("First steps", &["demo", "up", "setup", "join", "status", "volume"]),
     ("Data protection", &["policy", "snapshot", "backup", "standby"]),
-    ("Clients and programs", &["gateway", "attach", "vm", "program", "agent", "redirector"]),
+    (
+        "Clients and programs",
+        &["gateway", "attach", "vm", "iscsi", "program", "agent", "redirector"],
+    ),
     ("Monitoring", &["health", "webhook", "top", "metrics", "slo", "event", "job", "console"]),
     (
         "Prediction and placement",
@@ -55,6 +58,9 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("backup mount", "disk /mnt/old --repo /mnt/backups"),
     ("backup restore", "disk disk-restored --repo /mnt/backups"),
     ("gateway run", "--export disk --listen 127.0.0.1:10809"),
+    ("iscsi create", "win1 disk"),
+    ("iscsi allow", "win1 iqn.1991-05.com.microsoft:win1"),
+    ("iscsi run", "--listen 10.0.1.11 --floating 10.0.1.10"),
     ("program install", "pg"),
     ("host maintenance start", "node2"),
     ("host remove", "node3"),

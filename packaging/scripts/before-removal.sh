@@ -35,7 +35,7 @@ if [ -d /run/systemd/system ]; then
   systemctl disable --quiet 'tidewater-agent@.service' 'tidewater-redirector@.service' || true
   systemctl stop --quiet 'tidewater-backup@*.timer' 'tidewater-backup*@*.service' || true
   systemctl disable --quiet 'tidewater-backup@.timer' || true
-  for unit in tidewater-backup-schedule tidewater-console tidewater-gateway tidewater-chunkserver tidewater-meta tidewater; do
+  for unit in tidewater-backup-schedule tidewater-console tidewater-iscsi tidewater-gateway tidewater-chunkserver tidewater-meta tidewater; do
     systemctl disable --quiet --now "$unit.service" || true
   done
 fi

@@ -33,7 +33,7 @@ pub(super) const META_PORT: u16 = 7400;
 pub(super) const SHARD_PORT: u16 = 7411;
 pub(super) const ENDPOINT_VARIABLE: &str = "TIDEWATER_ENDPOINT";
 /// The packaged settings of the services whose certificate the operator provides.
-const BACKUP_FILES: [&str; 2] = ["backup.env", "backup-schedule.env"];
+const SERVICE_FILES: [&str; 3] = ["backup.env", "backup-schedule.env", "iscsi.env"];
 
 /// The inputs of the files.
 pub(super) struct Settings<'a> {
@@ -71,7 +71,7 @@ impl Settings<'_> {
         let mut endpoints = self.admission.endpoints.clone();
         self.record_host_name()?;
         if !member.is_server() {
-            self.write_backup_endpoints(&endpoints)?;
+            self.write_service_endpoints(&endpoints)?;
             return write_environment(&machine.environment_file(), &endpoints, &machine.tls);
         }
         if member.runs(Service::Meta) {
@@ -84,7 +84,7 @@ impl Settings<'_> {
             })?;
         }
         // This reads the earlier endpoints from the gateway's file, and so precedes the change of that file.
-        self.write_backup_endpoints(&endpoints)?;
+        self.write_service_endpoints(&endpoints)?;
         self.edit(&machine.config.join("gateway.toml"), |table| {
             if table.is_empty() {
                 set(table, "export-all", true);
@@ -109,12 +109,12 @@ impl Settings<'_> {
         files::write(&config.join(host_name::FILE), &host_name::record(&name), PUBLIC, None)
     }
 
-    /// Points the installed backup services at the cluster, unless the operator has chosen their endpoints.
-    fn write_backup_endpoints(&self, endpoints: &[String]) -> Result<(), Failure> {
+    /// Points the installed backup and iSCSI services at the cluster, unless the operator has chosen their endpoints.
+    fn write_service_endpoints(&self, endpoints: &[String]) -> Result<(), Failure> {
         let machine = self.machine;
         let earlier = self.earlier_endpoints();
         let tls = quoted(&machine.tls.to_string_lossy());
-        for name in BACKUP_FILES {
+        for name in SERVICE_FILES {
             let path = machine.config.join(name);
             let Some(text) = files::read(&path)? else { continue };
             let is_chosen = variable(&text, ENDPOINT_VARIABLE)

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tidewater_meta::findings::Finding;
 use tidewater_proto::{rpc, units::counted};
 
-use super::{HostNames, cluster, node};
+use super::{HostNames, cluster, iscsi, node};
 use crate::{commands::Context, failure::Failure, output::item};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -12,7 +12,14 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let servers = node::list(context).await?;
     let found = context.cluster.get_health(rpc::Empty {}).await?;
     let names = HostNames::known_to(&context.cluster).await;
-    context.output.one(&Status::new(&status, &servers, &found, names))
+    // A leader of release 0.4.0 has no targets, and does not know the call.
+    let targets = iscsi::list(context).await.unwrap_or_default();
+    let summary = Status {
+        iscsi: IscsiSummary::of(&targets),
+        ..Status::new(&status, &servers, &found, names)
+    };
+    context.output.one(&summary)?;
+    context.output.section(summary.iscsi.as_slice())
 }
 
 #[derive(Serialize)]
@@ -31,6 +38,9 @@ struct Status {
     segments: u64,
     segments_degraded: u64,
     segments_inactive: u64,
+    /// Absent without targets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    iscsi: Option<IscsiSummary>,
     #[serde(skip)]
     meta_nodes_down: Vec<String>,
     #[serde(skip)]
@@ -45,6 +55,32 @@ struct TierView {
     tier: String,
     capacity_bytes: u64,
     used_bytes: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct IscsiSummary {
+    targets: usize,
+    targets_serving: usize,
+    sessions: usize,
+}
+
+impl IscsiSummary {
+    fn of(targets: &[iscsi::TargetView]) -> Option<Self> {
+        (!targets.is_empty()).then(|| Self {
+            targets: targets.len(),
+            targets_serving: targets.iter().filter(|target| target.phase == "serving").count(),
+            sessions: targets.iter().map(|target| target.sessions.len()).sum(),
+        })
+    }
+}
+
+item! {
+    "IscsiSummary" for IscsiSummary, |self, _|
+    name: self.targets;
+    "ISCSI TARGETS" => self.targets,
+    "SERVING" => self.targets_serving,
+    "SESSIONS" => self.sessions,
 }
 
 impl Status {
@@ -75,6 +111,7 @@ impl Status {
             segments: found.segments,
             segments_degraded: count(Finding::SegmentDegraded),
             segments_inactive: count(Finding::SegmentInactive),
+            iscsi: None,
             meta_nodes_down,
             servers_down: servers_down.map(|server| format!("s{}", node::id_of(server))).collect(),
             names,

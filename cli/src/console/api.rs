@@ -53,6 +53,7 @@ const COMMANDS: &[(&str, &str, Duration)] = &[
     ("forecast", "predict show -- NAME", FAST),
     ("heat", "tier heat -- NAME", SLOW),
     ("programs", "program list", FAST),
+    ("iscsi", "iscsi list", FAST),
     ("usage", "top", FAST),
     ("slos", "slo list", FAST),
     ("quotas", "quota list", FAST),

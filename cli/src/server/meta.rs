@@ -226,7 +226,16 @@ fn exposition(
     add_standbys(&mut out, standbys);
     add_limits(&mut out, limits);
     add_quotas(&mut out, quotas);
+    add_iscsi(&mut out, &m.iscsi_sessions);
     out
+}
+
+fn add_iscsi(out: &mut Exposition, targets: &[(String, usize)]) {
+    let help = "Sessions of an iSCSI target; only the leader reports them.";
+    let sessions = out.gauge("tidewater_iscsi_sessions", help);
+    for (target, open) in targets {
+        sessions.sample(&[("target", target.as_str())], *open as f64);
+    }
 }
 
 fn add_local_reads(out: &mut Exposition, mut volumes: Vec<(String, f64)>) {

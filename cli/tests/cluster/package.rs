@@ -49,12 +49,17 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/share/tidewater/grafana-dashboard.json",
         "etc/libvirt/hooks/qemu.d/tidewater",
         "usr/bin/tidewater-qemu",
+        "usr/lib/libtidewater.so",
+        "usr/include/tidewater.h",
+        "usr/share/pkgconfig/tidewater.pc",
         "usr/lib/udev/rules.d/59-tidewater.rules",
         "usr/sbin/mount.tidewater",
         "usr/sbin/umount.tidewater",
         "lib/systemd/system/tidewater-backup@.service",
         "lib/systemd/system/tidewater-backup@.timer",
         "lib/systemd/system/tidewater-backup-schedule.service",
+        "lib/systemd/system/tidewater-iscsi.service",
+        "etc/tidewater/iscsi.env",
         "usr/share/doc/tidewater/docs/reference/configuration.md",
     ] {
         assert!(root.join(path).is_file(), "{path}");

@@ -9,6 +9,7 @@ use std::{
 use futures::future::try_join_all;
 use tidewater_proto::{
     gate_lease::{RENEW_MS, opens_at},
+    meta_client::MetaError,
     rpc::{self, AgentProgress, ProgramPhase},
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -111,6 +112,17 @@ impl Tenure {
     }
 }
 
+/// Lets a program that answers its clients directly, without the gate, check the gate's lease.
+#[derive(Clone)]
+pub struct LeaseCheck(Arc<Generation>);
+
+impl LeaseCheck {
+    /// Returns whether no successor can be serving yet. Check it just before each reply. A lapse may be temporary.
+    pub fn is_open(&self) -> bool {
+        self.0.lease.is_open()
+    }
+}
+
 /// The running generation of a program, returned by [`Agent::promoted`](super::Agent::promoted).
 ///
 /// Dropping it without [`release`](Self::release) closes the gate and the volumes, and reports a failure.
@@ -119,6 +131,7 @@ pub struct Active {
     pub(super) spec: rpc::ProgramSpec,
     volumes: Vec<Volume>,
     opens_ms: u64,
+    outside_writer: u64,
 }
 
 impl Active {
@@ -133,8 +146,13 @@ impl Active {
         });
         let tenure = Tenure { link: Arc::clone(link), generation };
         let spec = view.spec.unwrap_or_default();
-        let mut active =
-            Self { tenure: tenure.clone(), spec, volumes: Vec::new(), opens_ms: u64::MAX };
+        let mut active = Self {
+            tenure: tenure.clone(),
+            spec,
+            volumes: Vec::new(),
+            opens_ms: u64::MAX,
+            outside_writer: view.outside_writer,
+        };
         let opened = async {
             // INV-HOLDER: nothing is opened before every volume is fenced.
             tenure.phase(|phase| phase != ProgramPhase::Fencing).await;
@@ -187,7 +205,9 @@ impl Active {
             let options = link.key_directory.iter().fold(options, Open::key_directory);
             let name = name.clone();
             async move {
-                link.place(&name).await.map_err(|error| format!("place volume {name}: {error}"))?;
+                link.place_what_fits(&name)
+                    .await
+                    .map_err(|error| format!("place volume {name}: {error}"))?;
                 link.cluster.volume(name).open(options).await.map_err(|error| error.to_string())
             }
         };
@@ -256,6 +276,26 @@ impl Active {
     /// Returns a token that is cancelled when the gate closes permanently.
     pub fn lost(&self) -> CancellationToken {
         self.tenure.generation.closed.child_token()
+    }
+
+    /// Returns a handle that reports whether this generation may answer its clients.
+    pub fn lease_check(&self) -> LeaseCheck {
+        LeaseCheck(Arc::clone(&self.tenure.generation))
+    }
+
+    /// Returns a number that changes whenever anything else may have written the volumes of an iSCSI target.
+    #[doc(hidden)]
+    pub fn outside_writer(&self) -> u64 {
+        self.outside_writer
+    }
+
+    /// Places the segments that a volume has gained by growing, so that using them does not need the meta nodes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unreachable or full.
+    pub async fn place(&self, volume: &str) -> Result<(), MetaError> {
+        self.tenure.link.place(volume).await
     }
 
     /// Returns whether lease renewals are overdue. Health checks should not blame the program meanwhile.

@@ -12,7 +12,7 @@ use std::{
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use tidewater_proto::{
     gate_lease::{LEASE_MS, PROBE_SUFFIX, RENEW_MS},
-    meta_client::MetaError,
+    meta_client::{MetaCode, MetaError},
     reason::Reason,
     rpc,
 };
@@ -144,7 +144,7 @@ impl Link {
         volumes: &[String],
     ) -> Result<Vec<Volume>, Box<dyn std::error::Error + Send + Sync>> {
         for volume in volumes {
-            self.place(volume).await?;
+            self.place_what_fits(volume).await?;
         }
         let report = self.report.borrow().clone();
         let instance = report.instance + PROBE_SUFFIX;
@@ -184,6 +184,22 @@ impl Link {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::place`], but accepts a full cluster. A volume that has grown since its program started must not keep
+    /// the program from failing over.
+    pub(super) async fn place_what_fits(&self, name: &str) -> Result<(), MetaError> {
+        match self.place(name).await {
+            Err(error) if error.code == MetaCode::NoRoom => {
+                tracing::warn!(volume = name, %error, "some segments stay unplaced");
+                // The first segment carries the lease.
+                let request = rpc::GetVolumeRequest { name: name.to_owned() };
+                let volume = self.cluster.get_volume(request).await?.id;
+                let first = rpc::SegmentRequest { volume, index: 0, session: 0 };
+                self.cluster.ensure_segment(first).await.map(drop)
+            }
+            placed => placed,
+        }
     }
 
     /// Places every segment of a volume, because I/O to an unplaced segment would need the meta nodes.

@@ -58,7 +58,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::{
-    active::{Active, Ended},
+    active::{Active, Ended, LeaseCheck},
     backend::{Backend, Protocol},
     workers::{Connection, Datagram, Work, Worker, Workers},
 };

@@ -373,6 +373,21 @@ findings! {
         source: Check(|state, _| checks::hosts::out_of_service(state)),
         remedy: "End the maintenance when the work is done. Repeat or cancel an interrupted removal.",
     }
+    /// A host that runs `iscsi run` cannot serve a target.
+    IscsiHostFailing = "ISCSI_HOST_FAILING" {
+        severity: Warning,
+        subject: Program,
+        source: LeaderTask,
+        remedy: "Give the host the key or the grant that the message names.",
+    }
+    /// An iSCSI initiator is refused, because its cache may predate a rollback or another writer.
+    IscsiInitiatorStale = "ISCSI_INITIATOR_STALE" {
+        severity: Warning,
+        subject: Program,
+        source: LeaderTask,
+        remedy: "Restart the initiator's host, or remove the disk there. Then run \
+                 `tidewater iscsi allow TARGET INITIATOR --restarted`.",
+    }
     /// A voter lacks the issuing key. If all do, no certificate is renewed.
     IssuerKeyMissing = "ISSUER_KEY_MISSING" {
         severity: Warning,
@@ -589,8 +604,8 @@ findings! {
         severity: Error,
         subject: Program,
         source: LeaderTask,
-        remedy: "Read its agents' logs, and start those that are down. If the program is `failed`, remove the cause \
-                 and run `tidewater program start NAME`.",
+        remedy: "Read its agents' logs, and start those that are down; `tidewater program install NAME` adds one. \
+                 If the program is `failed`, remove the cause and run `tidewater program start NAME`.",
     }
     /// Several hosts have no rack, although others in their zone have one.
     RackLabelsMissing = "RACK_LABELS_MISSING" {

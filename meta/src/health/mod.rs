@@ -4,6 +4,7 @@
 pub(crate) mod clocks;
 pub(crate) mod headroom;
 pub(crate) mod holders;
+pub(crate) mod iscsi_hosts;
 pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;

@@ -13,6 +13,7 @@ use crate::{
     consensus::Consensus,
     diagnosis::{Finding, Warnings, checks},
     fleet::Millis,
+    health::iscsi_hosts::IscsiHosts,
     schedule::failover::{Decision, Supervisor},
     state::{ClusterState, command::Command, failover::Op, rows::Topology},
     sync::lock,
@@ -25,6 +26,7 @@ const TICK: Duration = Duration::from_millis(50);
 pub(crate) struct Term {
     number: u64,
     pub(crate) supervisors: BTreeMap<String, Supervisor>,
+    pub(crate) iscsi_hosts: IscsiHosts,
 }
 
 #[derive(Default)]
@@ -38,6 +40,23 @@ impl Failover {
             *term = Term { number, ..Term::default() };
         }
         term
+    }
+
+    /// The number of sessions of each iSCSI target, by the target's name.
+    pub(crate) fn iscsi_sessions(
+        &self,
+        state: &ClusterState,
+        term: u64,
+        now: Millis,
+    ) -> Vec<(String, usize)> {
+        let term = self.lead(term);
+        let sessions = state.failover.programs.iter().filter_map(|(program, row)| {
+            let target = state.iscsi_target(program, row)?.to_owned();
+            let hosts = term.iscsi_hosts.of(program, now);
+            let active = hosts.filter(|host| host.generation == row.generation);
+            Some((target, active.map(|host| host.sessions.len()).sum()))
+        });
+        sessions.collect()
     }
 
     /// The location of the standby that would take over each supervised volume, if it is on another host.
@@ -81,11 +100,18 @@ fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term:
     let state = &view.state;
     let mut term = failover.lead(term);
     term.supervisors.retain(|name, _| state.failover.programs.contains(name));
+    term.iscsi_hosts.retain(|name| state.failover.programs.contains(name));
     let mut ops = Vec::new();
     let mut unavailable = Vec::new();
     let mut without_standby = Vec::new();
     let mut paused = Vec::new();
+    let mut failing_hosts = Vec::new();
+    let mut stale_initiators = Vec::new();
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
+        for host in term.iscsi_hosts.of(name, consensus.now()) {
+            failing_hosts.extend(checks::programs::iscsi_host_failing(name, host));
+            stale_initiators.extend(checks::programs::stale_initiators(name, host));
+        }
         let supervisor = term.supervisors.entry(name.clone()).or_default();
         if supervisor.lacks_standby(state, row, consensus.now()) {
             without_standby.push(checks::programs::no_standby(name));
@@ -101,5 +127,7 @@ fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term:
     warnings.set(Finding::ProgramUnavailable, unavailable);
     warnings.set(Finding::ProgramNoStandby, without_standby);
     warnings.set(Finding::ProgramPaused, paused);
+    warnings.set(Finding::IscsiHostFailing, failing_hosts);
+    warnings.set(Finding::IscsiInitiatorStale, stale_initiators);
     ops
 }

@@ -8,6 +8,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 use crate::{
     consensus::Consensus,
     fleet::Liveness,
+    leader::failover::Failover,
     raft::Metrics,
     reports::Fleet,
     schedule::{Overview, erasure::status},
@@ -34,6 +35,8 @@ pub struct MetaMetrics {
     pub lacks_quorum: bool,
     /// The automatic failovers of each supervised program.
     pub program_failovers: Vec<(String, u64)>,
+    /// The sessions of each iSCSI target. Empty unless this node is the leader.
+    pub iscsi_sessions: Vec<(String, usize)>,
     /// Last log index included in the current snapshot.
     pub snapshot: u64,
     /// Registered chunkservers.
@@ -68,6 +71,15 @@ pub struct MetaMetrics {
 }
 
 impl MetaMetrics {
+    /// Adds the figures that only a scrape needs.
+    pub(crate) fn with_iscsi(mut self, consensus: &Consensus, failover: &Failover) -> Self {
+        if self.is_leader {
+            let state = &consensus.view().state;
+            self.iscsi_sessions = failover.iscsi_sessions(state, self.term, consensus.now());
+        }
+        self
+    }
+
     pub(crate) fn of(consensus: &Consensus, fleet: &Fleet) -> Self {
         let raft = consensus.metrics();
         let is_leader = leads(consensus, &raft);
@@ -109,6 +121,7 @@ impl MetaMetrics {
                 .is_some_and(|id| id != consensus.id && consensus.peers.links.hears(id)),
             lacks_quorum: raft.state.is_leader() && !is_leader,
             program_failovers: state.failover.programs.keys().map(failovers).collect(),
+            iscsi_sessions: Vec::new(),
             snapshot: raft.snapshot.map_or(0, |log_id| log_id.index),
             servers: state.servers.len() as u64,
             servers_alive: overview.as_deref().map(alive),

@@ -235,7 +235,10 @@ impl MetaNode {
 
     /// Returns a metrics callback that does not borrow the node or keep it alive.
     pub fn metrics_source(&self) -> impl Fn() -> MetaMetrics + Send + Sync + 'static {
-        self.source(|node| MetaMetrics::of(&node.consensus, &node.fleet))
+        self.source(|node| {
+            MetaMetrics::of(&node.consensus, &node.fleet)
+                .with_iscsi(&node.consensus, &node.failover)
+        })
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for the time until each growing server, tier and the cluster

@@ -8,7 +8,11 @@ use tidewater_proto::{
     rpc::{self, ProgramAction, ProgramPhase, failovers_server},
 };
 
-use super::{gates, unary_service, wire};
+use super::{
+    gates,
+    iscsi::{list_iscsi_targets, report_iscsi_host},
+    unary_service, wire,
+};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     leader::failover::Failover,
@@ -34,6 +38,8 @@ unary_service! {
     list_supervised_programs(consensus, failover; SupervisedProgramsRequest) -> SupervisedProgramsReply;
     control_program(consensus, failover; ControlProgramRequest) -> SupervisedProgram;
     agent_heartbeat(consensus, failover; AgentHeartbeatRequest) -> AgentHeartbeatReply;
+    list_iscsi_targets(consensus, failover; IscsiTargetsRequest) -> IscsiTargetsReply;
+    report_iscsi_host(consensus, failover; IscsiHostReport) -> IscsiTargetsReply;
 }
 
 async fn apply_program(
@@ -170,6 +176,7 @@ async fn agent_heartbeat(
         attach_requests: attached.filter(|_| is_holder).map(|a| a.request.clone()).collect(),
         must_wait: !row.predecessors_closed,
         gate_access: gates::access(&view.state).into(),
+        outside_writer: row.outside_writer,
     })
 }
 
@@ -226,7 +233,7 @@ fn spec(state: &ClusterState, name: &str, row: &Supervised) -> rpc::ProgramSpec 
     }
 }
 
-fn describe(
+pub(super) fn describe(
     consensus: &Consensus,
     failover: &Failover,
     term: u64,

@@ -189,7 +189,7 @@ impl ClusterState {
         name: &'a str,
         follows: bool,
     ) -> impl Iterator<Item = (&'a Coverage, Expectation)> {
-        let rows = self.policies.backups.schedules.values();
+        let rows = self.policies.backups.schedules.values().filter(|_| !self.is_iscsi_helper(name));
         rows.filter(move |row| row.coverage.follows == follows && row.coverage.includes(name))
             .filter_map(|row| Some((&row.coverage, row.expected?)))
     }

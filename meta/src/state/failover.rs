@@ -10,11 +10,14 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
+    feature_level::RELEASE_0_5,
     gate_lease::PROBE_SUFFIX,
     ids::{RunId, SessionId, VolumeId},
+    iscsi,
 };
 
 use super::{
+    ClusterState,
     rows::{AttachMode, AttachmentRow, Topology, is_default},
     table::tables,
 };
@@ -104,6 +107,10 @@ pub(crate) struct Supervised {
     pub(crate) reason: String,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) arguments: HostArguments,
+    /// For an iSCSI target: the session id of the last writer of its volumes that was not a holder, or 0. Initiators
+    /// outlive a generation, and must not reuse their caches once this has changed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) outside_writer: u64,
 }
 
 /// A program's definition.
@@ -176,5 +183,19 @@ impl Tables {
     /// The supervised program that lists `volume`.
     pub(crate) fn owner(&self, volume: VolumeId) -> Option<(&String, &Supervised)> {
         self.programs.iter().find(|(_, row)| row.volumes.contains(&volume))
+    }
+}
+
+impl ClusterState {
+    /// The name of the iSCSI target that a supervised program is, if it is one.
+    pub(crate) fn iscsi_target<'a>(&self, program: &'a str, row: &Supervised) -> Option<&'a str> {
+        let volumes: Vec<_> = row.volumes.iter().map(|&id| self.volume_name(id)).collect();
+        iscsi::target_of(program, &volumes).filter(|_| self.feature_level() >= RELEASE_0_5)
+    }
+
+    /// Whether a volume holds an iSCSI target's reservations or secrets. Such a volume has no snapshots or backups: an
+    /// old copy would revive a preempted initiator, and a repository would reveal the secrets.
+    pub(crate) fn is_iscsi_helper(&self, volume: &str) -> bool {
+        iscsi::is_reserved(volume) && self.feature_level() >= RELEASE_0_5
     }
 }

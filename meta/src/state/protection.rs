@@ -158,7 +158,8 @@ impl ClusterState {
         let mut siblings =
             self.failover.owner(volume).into_iter().flat_map(|(_, program)| &program.volumes);
         self.selects_as(policy, volume, name)
-            || siblings.any(|&sibling| sibling != volume && self.selects(policy, sibling))
+            || !self.is_iscsi_helper(name)
+                && siblings.any(|&sibling| sibling != volume && self.selects(policy, sibling))
     }
 
     /// The volumes for which [`Self::covers`] holds. Does not scan all volumes.
@@ -172,7 +173,8 @@ impl ClusterState {
         let mut covered: BTreeSet<_> = candidates.filter(|&id| self.selects(policy, id)).collect();
         for program in self.failover.programs.values() {
             if program.volumes.iter().any(|id| covered.contains(id)) {
-                covered.extend(&program.volumes);
+                let siblings = program.volumes.iter();
+                covered.extend(siblings.filter(|&&id| !self.is_iscsi_helper(self.volume_name(id))));
             }
         }
         covered
@@ -240,7 +242,7 @@ impl ClusterState {
         }
         let is_import =
             self.jobs.rows.get(&id).is_some_and(|job| matches!(job.task, Task::Import { .. }));
-        if is_import || template::former_name(name, id).is_some() {
+        if is_import || template::former_name(name, id).is_some() || self.is_iscsi_helper(name) {
             return false;
         }
         let PolicySettings { volumes, prefixes, groups, .. } = &policy.settings;

@@ -30,6 +30,9 @@ pub(crate) struct Subject {
     /// Volume that a program may only read; a trailing * matches any suffix (repeatable)
     #[arg(long = "read-only-volume", value_name = "VOLUME")]
     read_only_volumes: Vec<String>,
+    /// iSCSI target that a program may serve, given a grant on its volume; a trailing * matches any suffix (repeatable)
+    #[arg(long = "iscsi-target", value_name = "TARGET")]
+    iscsi_targets: Vec<String>,
     /// Host name or IP address that NBD clients connect to (repeatable)
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
@@ -75,6 +78,7 @@ impl Subject {
             self.volumes.clone(),
             self.read_only_volumes.clone(),
             Vec::new(),
+            &self.iscsi_targets,
         )
     }
 

@@ -62,6 +62,9 @@ pub(crate) enum Verb {
         /// Other program for which a program may act, as a Kubernetes node does; a trailing * matches any suffix (repeatable)
         #[arg(long = "program", value_name = "PROGRAM")]
         programs: Vec<String>,
+        /// iSCSI target that a program may serve, given a grant on its volume; a trailing * matches any suffix (repeatable)
+        #[arg(long = "iscsi-target", value_name = "TARGET")]
+        iscsi_targets: Vec<String>,
         /// Let a program read the cluster's settings, which a backup service stores in its repository
         #[arg(long)]
         read_settings: bool,
@@ -151,13 +154,15 @@ pub(crate) fn run(
             volumes,
             read_only_volumes,
             programs,
+            iscsi_targets,
             read_settings,
             hosts,
             valid_for,
             no_renew,
             out,
         } => {
-            let identity = identity(name, role, volumes, read_only_volumes, programs)?;
+            let identity =
+                identity(name, role, volumes, read_only_volumes, programs, &iscsi_targets)?;
             if read_settings && identity.role != Role::Program {
                 let message = "--read-settings applies only to --role program";
                 return Err(Failure::new(Code::Usage, message));
@@ -205,9 +210,10 @@ fn identity(
     volumes: Vec<String>,
     read_only_volumes: Vec<String>,
     programs: Vec<String>,
+    iscsi_targets: &[String],
 ) -> Result<Identity, Failure> {
     let usage = |message: String| Err(Failure::new(Code::Usage, message));
-    let grants = || volumes.iter().chain(&read_only_volumes).chain(&programs);
+    let grants = || volumes.iter().chain(&read_only_volumes).chain(&programs).chain(iscsi_targets);
     for text in grants().chain([&name]) {
         if !(1..=NAME_BYTES_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
             return usage(format!(
@@ -233,11 +239,15 @@ fn identity(
     if role != Role::Program && !programs.is_empty() {
         return usage("--program applies only to --role program".to_owned());
     }
+    if role != Role::Program && !iscsi_targets.is_empty() {
+        return usage("--iscsi-target applies only to --role program".to_owned());
+    }
     let identity = Identity::new(name, role, volumes).with_programs(programs);
     if let Some(grant) = read_only_volumes.iter().find(|grant| identity.may_use(grant)) {
         return usage(format!("{grant:?} cannot be read-only, because --volume also grants it"));
     }
-    let identity = identity.with_read_only_volumes(read_only_volumes);
+    let identity =
+        identity.with_read_only_volumes(read_only_volumes).with_iscsi_targets(iscsi_targets);
     if identity.uris().iter().map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
         return usage("too many volumes for one certificate; grant a prefix with *".to_owned());
     }

@@ -9,10 +9,9 @@ use tidewater_client::{
     agent::{Agent, AgentConfig, StartError},
 };
 use tidewater_mount::{Config, Driver, set_io_flusher, supervise};
-use tidewater_proto::rpc;
 use tokio::sync::watch;
 
-use super::values::{Escaped, Named, pairs};
+use super::values::{Escaped, InstanceFlags, Named, pairs};
 use crate::commands::mount::MountFlags;
 use crate::{
     commands::Context,
@@ -37,9 +36,8 @@ enum StopSignal {
 pub(crate) struct RunArgs {
     /// Program name, as in `program apply`
     name: String,
-    /// Id of this instance [default: the host name]
-    #[arg(long, default_value_t = tidewater_proto::host_name::current(), hide_default_value = true)]
-    instance: String,
+    #[command(flatten)]
+    instance: InstanceFlags,
     /// Gate address for redirectors [default: the first free port of 7440-7471, on the address that reaches the meta nodes]
     #[arg(long)]
     listen: Option<SocketAddr>,
@@ -51,9 +49,6 @@ pub(crate) struct RunArgs {
     mount: Vec<Named<PathBuf>>,
     #[command(flatten)]
     mounting: MountFlags,
-    /// Directory with the keys of encrypted volumes, as VOLUME.key or VOLUME.passphrase
-    #[arg(long, value_name = "DIR")]
-    key_dir: Option<PathBuf>,
     /// Where the program listens for a TCP port; repeat the port for each worker
     #[arg(long, value_name = "PORT=ADDRESS")]
     tcp: Vec<Named<SocketAddr>>,
@@ -77,18 +72,6 @@ pub(crate) struct RunArgs {
     /// Maximum number of UDP flows through the gate
     #[arg(long, default_value_t = 4_096, value_parser = clap::value_parser!(u32).range(1..))]
     max_flows: u32,
-    /// Host of this instance [default: the host name]
-    #[arg(long)]
-    host: Option<String>,
-    /// Rack of this instance
-    #[arg(long, default_value = "")]
-    rack: String,
-    /// Zone of this instance
-    #[arg(long, default_value = "")]
-    zone: String,
-    /// Region of this instance
-    #[arg(long, default_value = "")]
-    region: String,
     /// The program and its arguments; it must stay in the foreground
     #[arg(last = true, required = true)]
     command: Vec<String>,
@@ -124,7 +107,8 @@ struct HealthFlags {
 
 impl RunArgs {
     fn into_config(self, driver: Driver) -> Config {
-        let mut config = Config::new(self.instance, self.command, self.mounting.options(driver));
+        let mut config =
+            Config::new(self.instance.instance, self.command, self.mounting.options(driver));
         let health = self.health;
         config.mounts = pairs(self.mount);
         config.tcp = pairs(self.tcp);
@@ -163,16 +147,11 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
         Some(listen) => listen,
         None => local_address(context).await.context("find this host's address; set --listen")?,
     };
-    let mut config = AgentConfig::new(&args.name, &args.instance, listen);
-    config.topology = rpc::Topology {
-        host: args.host.clone().unwrap_or_else(tidewater_proto::host_name::current),
-        rack: args.rack.clone(),
-        zone: args.zone.clone(),
-        region: args.region.clone(),
-    };
+    let mut config = AgentConfig::new(&args.name, &args.instance.instance, listen);
+    config.topology = args.instance.topology();
     config.max_connections = args.max_connections as usize;
     config.max_flows = args.max_flows as usize;
-    config.key_directory.clone_from(&args.key_dir);
+    config.key_directory.clone_from(&args.instance.key_dir);
     // No firewall is in the way on loopback, where a fixed port could only collide with the program's own.
     let ports = (args.listen.is_none() && !listen.ip().is_loopback()).then_some(GATE_PORTS);
     let mut agent = tokio::select! {

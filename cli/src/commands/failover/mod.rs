@@ -10,6 +10,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use tidewater_base::process::stop_signal;
 use tidewater_client::redirector::{Redirector, RedirectorConfig};
 
+pub(crate) use self::values::InstanceFlags;
 use self::values::{Named, pairs};
 use crate::{commands::Context, failure::Failure, server, units::Span};
 

@@ -1,6 +1,42 @@
 //! Argument types of the agent and the redirector.
 
-use std::{fmt::Display, str::FromStr};
+use std::{fmt::Display, path::PathBuf, str::FromStr};
+
+use tidewater_proto::{host_name, rpc};
+
+/// The options of every command that runs agents.
+#[derive(Debug, clap::Args)]
+pub(crate) struct InstanceFlags {
+    /// Id of this instance [default: the host name]
+    #[arg(long, default_value_t = host_name::current(), hide_default_value = true)]
+    pub(crate) instance: String,
+    /// Directory with the keys of encrypted volumes, as VOLUME.key or VOLUME.passphrase
+    #[arg(long, value_name = "DIR")]
+    pub(crate) key_dir: Option<PathBuf>,
+    /// Host of this instance [default: the host name]
+    #[arg(long)]
+    host: Option<String>,
+    /// Rack of this instance
+    #[arg(long, default_value = "")]
+    rack: String,
+    /// Zone of this instance
+    #[arg(long, default_value = "")]
+    zone: String,
+    /// Region of this instance
+    #[arg(long, default_value = "")]
+    region: String,
+}
+
+impl InstanceFlags {
+    pub(crate) fn topology(&self) -> rpc::Topology {
+        rpc::Topology {
+            host: self.host.clone().unwrap_or_else(host_name::current),
+            rack: self.rack.clone(),
+            zone: self.zone.clone(),
+            region: self.region.clone(),
+        }
+    }
+}
 
 /// An argument of the form `NAME=VALUE`.
 #[derive(Clone, Debug)]

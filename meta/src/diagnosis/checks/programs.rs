@@ -1,5 +1,7 @@
 //! Checks supervised programs.
 
+use tidewater_proto::rpc;
+
 use crate::{
     diagnosis::Problem,
     schedule::failover::Decision,
@@ -26,4 +28,20 @@ pub(crate) fn paused(name: &str, row: &Supervised) -> Option<Problem> {
 /// Describes a program for which the supervisor has found no standby.
 pub(crate) fn no_standby(name: &str) -> Problem {
     (name.to_owned(), "no standby can take over; start an agent on another host".to_owned())
+}
+
+pub(crate) fn iscsi_host_failing(program: &str, host: &rpc::IscsiHost) -> Option<Problem> {
+    let rpc::IscsiHost { instance, problem, .. } = host;
+    (!problem.is_empty()).then(|| (program.to_owned(), format!("instance {instance}: {problem}")))
+}
+
+pub(crate) fn stale_initiators(
+    program: &str,
+    host: &rpc::IscsiHost,
+) -> impl Iterator<Item = Problem> {
+    host.stale_initiators.iter().map(move |initiator| {
+        let message =
+            format!("{initiator} is refused, because the volume has changed since it logged in");
+        (program.to_owned(), message)
+    })
 }

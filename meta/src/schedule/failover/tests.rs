@@ -281,3 +281,53 @@ fn only_the_promoted_agent_writes_and_definitions_change_only_while_stopped() {
     program.acknowledge_all();
     program.world.run(remove).expect("removed");
 }
+
+#[test]
+fn a_target_notices_every_writer_but_its_own_instances() {
+    const TARGET: &str = "iscsi/t";
+    let mut world = World::new(3);
+    for name in ["disk", ".iscsi/state/t"] {
+        world.run(Command::CreateVolume(volume(name, 2))).expect("created");
+    }
+    world
+        .run(define(TARGET, &["disk", ".iscsi/state/t"], FailoverPolicy::default()))
+        .expect("defined");
+    let row = |world: &World| {
+        world.state.failover.programs.get(&TARGET.to_owned()).expect("defined").clone()
+    };
+    let advance = |world: &mut World, transition| {
+        let op =
+            Op::Advance { name: TARGET.to_owned(), generation: row(world).generation, transition };
+        world.run(Command::Failover(op)).expect("advanced");
+    };
+    for run in 1..3 {
+        let agent = standby(run, run).agent;
+        advance(&mut world, Transition::Promote { agent, automatic: true, reason: String::new() });
+    }
+    world
+        .run(Command::Failover(Op::SetEnabled { name: TARGET.to_owned(), enabled: false }))
+        .expect("stopped");
+    advance(&mut world, Transition::Released);
+    let attach = |world: &mut World, mode| {
+        let attach = Attach {
+            volume: "disk".to_owned(),
+            mode,
+            holder: Holder::default(),
+            take_over: false,
+            take_over_own: false,
+            terms: crate::state::command::Terms::default(),
+            request: String::new(),
+            liveness: Liveness::Unmonitored,
+        };
+        world.run(Command::Attach(attach)).expect("attached");
+        row(world).outside_writer
+    };
+    assert_eq!(attach(&mut world, AttachMode::ReadOnly), 0);
+    let mut backup = world.state.clone();
+    let written = attach(&mut world, AttachMode::Shared);
+    assert_ne!(written, 0);
+
+    crate::state::apply::restore::begin(&mut backup, 3, 0);
+    world.state = backup;
+    assert!(row(&world).outside_writer > written, "a restore must not hide the writer");
+}

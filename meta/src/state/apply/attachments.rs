@@ -214,7 +214,11 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> Ses
             None => 0,
         };
     }
-    insert(step, id, args, snapshot, false)
+    let session = insert(step, id, args, snapshot, false);
+    if !reads(args.mode) {
+        super::failover::note_writer(step.state, id, args, session);
+    }
+    session
 }
 
 /// Creates the attachment row with the volume's current token.

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{feature_level::RELEASE_0_5, ids::VolumeId};
+use tidewater_proto::{
+    feature_level::RELEASE_0_5,
+    ids::{SessionId, VolumeId},
+};
 
 use super::{
     Step, attachments, events::Note, old_logs, programs, standby::guards, volumes, webhooks,
@@ -337,6 +340,21 @@ pub(super) fn check_attach(
     }
 }
 
+/// Records a new writer of an iSCSI target's volume, unless a promotion has attached it.
+pub(super) fn note_writer(
+    state: &mut ClusterState,
+    volume: VolumeId,
+    args: &Attach,
+    session: SessionId,
+) {
+    let owner = state.failover.owner(volume).filter(|_| !args.request.starts_with(REQUEST_PREFIX));
+    let target = owner.filter(|(name, row)| state.iscsi_target(name, row).is_some());
+    let Some(name) = target.map(|(name, _)| name.clone()) else { return };
+    if let Some(row) = state.failover.programs.get_mut(&name) {
+        row.outside_writer = session.0;
+    }
+}
+
 /// Refuses to rename a running program's volume, because its agents find their volumes by name.
 pub(super) fn check_rename(state: &ClusterState, volume: VolumeId) -> Result<(), Rejected> {
     let owner = state.failover.owner(volume).filter(|(_, row)| row.enabled || row.holder.is_some());
@@ -367,10 +385,16 @@ pub(super) fn remove(step: &mut Step<'_>, name: &str) -> Result<(), Rejected> {
 }
 
 /// Forgets the holders in a backup. Any agent may have been promoted since, and may still have a lease.
-pub(super) fn restored(state: &mut ClusterState) {
-    let names: Vec<_> = state.failover.programs.iter().map(|(name, _)| name.clone()).collect();
-    for name in names {
+/// Anything may have written a target's volume too, for which `unused_session` stands.
+pub(super) fn restored(state: &mut ClusterState, unused_session: u64) {
+    let is_target =
+        |(name, row): (&String, _)| (name.clone(), state.iscsi_target(name, row).is_some());
+    let names: Vec<_> = state.failover.programs.iter().map(is_target).collect();
+    for (name, is_target) in names {
         let Some(row) = state.failover.programs.get_mut(&name) else { continue };
+        if is_target {
+            row.outside_writer = unused_session;
+        }
         if let Some(holder) = row.holder.take() {
             row.phase = Phase::Stopped;
             if let Some(program) = state.programs.get_mut(&name) {

@@ -78,6 +78,7 @@ pub(crate) fn begin(state: &mut ClusterState, servers: u32, numbers_from: u64) {
     counters.replica = beyond(counters.replica, IDS_SKIPPED, numbers_from);
     counters.volume = beyond(counters.volume, IDS_SKIPPED, numbers_from);
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
+    let unused_session = counters.session;
     state.header.counters.insert(Single, counters);
     state.recovery.copies.clear();
     state.erasure.reported.clear();
@@ -87,7 +88,7 @@ pub(crate) fn begin(state: &mut ClusterState, servers: u32, numbers_from: u64) {
     super::job::begin_restore(state);
     // Any token may have been used or deleted since.
     state.security.join.tokens.clear();
-    super::failover::restored(state);
+    super::failover::restored(state, unused_session);
     state.recovery.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }
 

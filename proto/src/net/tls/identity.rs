@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-use crate::{shell::quoted, users::Stranger};
+use crate::{iscsi, shell::quoted, users::Stranger};
 
 /// Prefixes of the URI subject alternative names. URIs rather than subject fields carry the role, so that a CA shared
 /// with other services does not grant one by accident.
@@ -66,6 +66,8 @@ pub struct Identity {
 
 fn is_granted(grants: &[String], name: &str) -> bool {
     grants.iter().any(|grant| match grant.strip_suffix('*') {
+        // A grant such as `*` must not reveal the CHAP secrets of iSCSI targets.
+        Some(prefix) if iscsi::is_reserved(name) && !iscsi::is_reserved(prefix) => false,
         Some(prefix) => name.starts_with(prefix),
         None => name == grant,
     })
@@ -100,6 +102,18 @@ impl Identity {
     #[must_use]
     pub fn with_settings(self, reads_settings: bool) -> Self {
         Self { reads_settings, ..self }
+    }
+
+    /// Adds the grants with which `iscsi run` serves `targets`: names, or prefixes followed by `*`. Each target's disk
+    /// needs a grant of its own.
+    #[must_use]
+    pub fn with_iscsi_targets(mut self, targets: &[String]) -> Self {
+        for target in targets {
+            self.programs.push(iscsi::program(target));
+            self.volumes.push(iscsi::state_volume(target));
+            self.read_only_volumes.push(iscsi::access_volume(target));
+        }
+        self
     }
 
     /// The command that issues a certificate for this identity, without its `--out`.
@@ -268,6 +282,17 @@ mod tests {
             assert_eq!(program.may_use(name), granted, "{name}");
         }
         assert!(!Identity::new("v", Role::Viewer, vec!["*".into()]).may_use("logs"));
+    }
+
+    #[test]
+    fn only_a_grant_on_a_target_reads_its_secrets_and_none_writes_them() {
+        let secrets = iscsi::access_volume("vm-1");
+        let broad = Identity::new("a", Role::Program, vec!["*".into(), ".*".into()]);
+        assert!(broad.may_use(".hidden") && !broad.may_read(&secrets));
+        let host = broad.with_iscsi_targets(&["vm-*".into()]);
+        assert!(host.may_read(&secrets) && !host.may_use(&secrets));
+        assert!(host.may_use(&iscsi::state_volume("vm-1")) && host.may_act_as("iscsi/vm-1"));
+        assert!(!host.may_read(&iscsi::access_volume("db")) && !host.may_act_as("iscsi/db"));
     }
 
     #[test]

@@ -77,6 +77,9 @@ function pointers({ code, subject, label, message }) {
   const server = /^(NODE_|DEVICE_|DRAIN_|SERVER_|DIRECTORY_)/.test(code) && subject.match(/^s\d+/)?.[0];
   if (server) return [link(withHosts(subject), "servers", server), command("node show", [server])];
   if (code === "PROGRAM_PAUSED") return [link(subject, "programs", subject), command("program resume", [subject])];
+  if (code.startsWith("ISCSI_")) {
+    return [link(subject, "programs", subject), command("iscsi show", [subject.replace(/^iscsi\//, "")])];
+  }
   if (code.startsWith("PROGRAM_")) return [link(subject, "programs", subject), command("program show", [subject])];
   if (message.endsWith("is in the trash")) return [label, command("volume trash list")];
   if (OF_SEGMENT.test(code)) {

@@ -66,8 +66,52 @@ export function standbyList(programs, brief) {
   });
 }
 
+/** @type {(targets: IscsiTarget[]) => Content} */
+const targetList = (targets) =>
+  localList(targets, {
+    id: "targets",
+    order: "target",
+    limit: 10,
+    empty: "There are no iSCSI targets.",
+    columns: [
+      textColumn(
+        "Target",
+        (row) => row.name,
+        (row) => link(row.name, "programs", row.program),
+      ),
+      textColumn(
+        "Volume",
+        (row) => row.volume,
+        (row) => volumeLink(row.volume),
+      ),
+      textColumn("Phase", (row) => row.phase),
+      textColumn("Active", (row) => row.activeInstance || MISSING),
+      figureColumn("Sessions", (row) => row.sessions.length),
+      { ...textColumn("Detail", (row) => row.status), style: "prose" },
+    ],
+  });
+
+/** @type {(target: IscsiTarget) => Content} */
+const targetDetail = ({ iqn, portals, reservedBy, sessions }) => [
+  facts({ IQN: iqn, Portals: portals.join(", ") || MISSING, "Reserved by": reservedBy || MISSING }, "inline"),
+  localList(sessions, {
+    id: "sessions",
+    order: "initiator",
+    limit: 10,
+    empty: "No initiator is logged in.",
+    columns: [
+      textColumn("Initiator", (row) => row.initiator),
+      textColumn("From", (row) => row.address),
+      textColumn("Portal", (row) => row.portal),
+      figureColumn("Read", (row) => row.readBytes, bytes),
+      figureColumn("Written", (row) => row.writtenBytes, bytes),
+    ],
+  }),
+];
+
 /** @type {() => Content} */
 export function programs() {
+  const targets = read("iscsi").value?.items ?? [];
   const list = remoteList(
     "program-page",
     {},
@@ -103,6 +147,7 @@ export function programs() {
       undefined,
       loaded(read("standbys"), ({ items }) => standbyList(items, false)),
     ),
+    targets.length > 0 && panel("iSCSI targets", undefined, targetList(targets)),
   ];
 }
 
@@ -132,6 +177,7 @@ export function program(summary, name) {
   const found = read("program-page", { query: name.split(/\s+/, 16).join(" "), limit: 200 });
   const row = found.value?.items.find((one) => one.name === name);
   const supervised = read("standbys").value?.items.find((one) => one.name === name);
+  const target = read("iscsi").value?.items.find((one) => one.program === name);
   const about = loaded(found, () =>
     row
       ? facts(
@@ -143,6 +189,7 @@ export function program(summary, name) {
   return [
     heading(name, supervised && phase(supervised)),
     panel("Summary", undefined, about),
+    target && panel("iSCSI target", undefined, targetDetail(target)),
     supervised && panel("Agents", undefined, agentList(supervised)),
     loadPanel(summary, "program", name, { now: row?.load, slo: row?.slo }),
     panel("Events", undefined, eventList(name, { limit: 10 })),
