@@ -1,5 +1,5 @@
 //! Decides from heartbeats which servers are alive. Silence does not count while the leader itself is slow, unless the
-//! leader has kept hearing the other servers.
+//! leader has kept hearing the other servers, or the server's process has exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,6 +95,8 @@ struct Seen {
     beat: Option<Heartbeat>,
     /// Whether a heartbeat has followed the registration. Until then, silence is part of the start.
     has_started: bool,
+    /// Whether other servers have found the server's ports closed since its last heartbeat.
+    has_exited: bool,
     presence: Presence,
 }
 
@@ -150,8 +152,8 @@ impl Heartbeats {
     fn excuse(&mut self, period: Millis, now: Millis) {
         let Self { dead_after, clocks, .. } = *self;
         let rounds = SLOW_ROUNDS * self.seen.len().max(1) as u64;
-        for start in self.seen.values_mut().map(|seen| &mut seen.silence).chain([&mut self.unheard])
-        {
+        let excusable = self.seen.values_mut().filter(|seen| !seen.has_exited);
+        for start in excusable.map(|seen| &mut seen.silence).chain([&mut self.unheard]) {
             let was_dead = start.time + dead_after + period <= now;
             let has_heard_others = clocks.heartbeats - start.heartbeats >= rounds;
             let timeouts = if has_heard_others { SLOW_TIMEOUTS } else { SLOW_TIMEOUTS_MAX };
@@ -159,6 +161,13 @@ impl Heartbeats {
                 start.time =
                     if period > dead_after / 2 { now } else { now.min(start.time + period) };
             }
+        }
+    }
+
+    /// Stops excusing a server's current silence. A kernel refuses connections however little CPU time anyone has.
+    pub(super) fn note_exit(&mut self, server: ServerId) {
+        if let Some(seen) = self.seen.get_mut(&server) {
+            seen.has_exited = true;
         }
     }
 
@@ -201,6 +210,7 @@ impl Heartbeats {
             Gap::None
         };
         seen.has_started = was_serving && !is_new_run;
+        seen.has_exited = false;
         seen.presence.heard(now, beat.leaving);
         self.clocks.heartbeats += u64::from(now > seen.at);
         seen.silence = self.clocks;

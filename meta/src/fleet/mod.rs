@@ -101,6 +101,9 @@ impl Detector {
         let live = state.servers.keys().copied().filter(|&id| !self.judge(id, now).is_dead());
         let live: BTreeSet<_> = live.collect();
         self.paths.review(state, &live, now);
+        for server in self.paths.refusing() {
+            self.heartbeats.note_exit(server);
+        }
         self.sides.review(state, !self.paths.picture().is_clear(), now);
         self.clients.review(state, now);
 

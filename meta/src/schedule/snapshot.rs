@@ -20,8 +20,9 @@ use crate::{
 
 /// Time after its hold at which a cut that nobody finishes is aborted.
 const ORPHAN_GRACE: Millis = 1_000;
-/// A preparation fails when no further segment has reported for this long, which allows for a failover.
-const STALL: Millis = 7_000;
+/// A preparation fails when no further segment has reported for this long, which allows for a failover in a busy
+/// cluster. No writes are held meanwhile.
+const STALL: Millis = 15_000;
 /// The longest hold of a first attempt is this, plus 1 ms per segment.
 const HOLD_MS_MIN: u32 = 1_000;
 /// Limit on any hold, well below the clients' default I/O timeout.

@@ -51,6 +51,8 @@ const STALL: Millis = 800;
 const VERDICT_PROBES: u8 = 6;
 /// How long the failures of a silent server's paths are kept. A host that loses packets also misses heartbeats.
 const LOSS_REMEMBERED_FOR: Millis = 15_000;
+/// The servers whose probes must be refused to show that a process has exited. One refusal may come from a firewall.
+const REFUSALS: usize = 2;
 /// Entries of each kind that are read from one report.
 const ENTRIES_MAX: usize = 256;
 
@@ -235,6 +237,21 @@ impl Paths {
     /// Whether a probe between two servers has failed since the last clean run.
     pub(super) fn has_failed_lately(&self, a: ServerId, b: ServerId) -> bool {
         [(a, b), (b, a)].iter().any(|key| self.probes.get(key).is_some_and(Path::has_failed_lately))
+    }
+
+    /// The servers that have refused the probes of two others, or of the only other one, since their last heartbeat.
+    pub(super) fn refusing(&self) -> impl Iterator<Item = ServerId> + use<> {
+        let mut refusals = BTreeMap::<ServerId, usize>::new();
+        for (&(_, to), path) in &self.probes {
+            let heard_at = self.nodes[&to].heard_at;
+            if path.unconfirmed.is_some_and(|probe| {
+                probe.failure.kind == rpc::PathFault::Refused && probe.ordered_at > heard_at
+            }) {
+                *refusals.entry(to).or_default() += 1;
+            }
+        }
+        let needed = self.nodes.len().saturating_sub(1).min(REFUSALS);
+        refusals.into_iter().filter(move |&(_, count)| count >= needed).map(|(server, _)| server)
     }
 
     /// Judges the paths between a primary on `server` and the member on `other` for which it is waiting.

@@ -1,9 +1,15 @@
 //! Liveness under a leader that lacks CPU time.
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use tidewater_proto::{ids::ServerId, rpc::CpuShortage};
+use tidewater_proto::{
+    ids::ServerId,
+    rpc::{CpuShortage, PathFault, PathReport, ProbeResult},
+};
 
-use crate::fleet::{Detector, Heartbeat, Liveness, Millis};
+use crate::{
+    fleet::{Detector, Heartbeat, Liveness, Millis, probation::Probation},
+    testing::World,
+};
 
 const DEAD_AFTER: Millis = 1_000;
 const KILLED: ServerId = ServerId(1);
@@ -51,6 +57,43 @@ fn a_starved_leader_blames_no_sound_server_and_still_finds_a_dead_one() {
         let found_after = found_at.and_then(|at| at.checked_sub(killed_at));
         assert!(found_after.is_some_and(|time| time <= bound), "seed {seed}: {found_after:?}");
     }
+}
+
+/// How long a leader that is always slow takes to declare [`KILLED`] dead. `probe` is the result of each server's probes of it.
+fn detection_time(probe: impl Fn(ServerId) -> PathFault) -> Millis {
+    const SILENT_FROM: Millis = 10_000;
+    let world = World::new(3);
+    let mut detector = Detector::new(5_000, 0);
+    let mut probation = Probation::default();
+    let mut reports = vec![PathReport::default(); 3];
+    let found_at = (0..100_000).step_by(200).find(|&now| {
+        detector.heartbeats.pulse(CpuShortage::Brief, now);
+        let is_silent = |server| server == KILLED && now >= SILENT_FROM;
+        for (server, report) in (1..).map(ServerId).zip(&mut reports) {
+            if is_silent(server) {
+                continue;
+            }
+            detector.heard(server, now, Heartbeat::default());
+            let orders = detector.paths.exchange(server, report, now);
+            let results = orders.into_iter().map(|target| {
+                let fault = if is_silent(target) { probe(server) } else { PathFault::None };
+                ProbeResult { server: target.0, fault: fault.into(), port: 1 }
+            });
+            report.results = results.collect();
+        }
+        detector.review(&world.state, &mut probation, now);
+        detector.judge(KILLED, now).is_dead()
+    });
+    found_at.unwrap() - SILENT_FROM
+}
+
+#[test]
+fn a_slow_leader_does_not_excuse_a_server_that_refuses_connections() {
+    assert!(detection_time(|_| PathFault::Refused) <= 8_000);
+    assert!(detection_time(|_| PathFault::NoReply) >= 25_000);
+    let one_firewall =
+        |server| if server == ServerId(2) { PathFault::Refused } else { PathFault::None };
+    assert!(detection_time(one_firewall) >= 25_000);
 }
 
 #[test]

@@ -166,23 +166,23 @@ fn a_preparation_lasts_while_it_advances_and_the_hold_includes_new_segments() {
     };
     cuts.observe(&world.state, id, 0);
     assert_eq!(cuts.orphans(&world.state, 0), []);
-    assert_eq!(cuts.progress(&world.state, id, 0, 7_000), Progress::Late(Some(segment(0))));
+    assert_eq!(cuts.progress(&world.state, id, 0, 15_000), Progress::Late(Some(segment(0))));
     cuts.report(&world.state, &prepared(0));
-    cuts.observe(&world.state, id, 6_000);
-    assert_eq!(cuts.progress(&world.state, id, 0, 12_000), Progress::Awaits(segment(1)));
-    assert_eq!(cuts.orphans(&world.state, 12_000), []);
+    cuts.observe(&world.state, id, 14_000);
+    assert_eq!(cuts.progress(&world.state, id, 0, 28_000), Progress::Awaits(segment(1)));
+    assert_eq!(cuts.orphans(&world.state, 28_000), []);
     let mut successor = Cuts::default();
     assert_eq!([0, 1_000].map(|now| successor.orphans(&world.state, now).len()), [0, 1]);
     cuts.report(&world.state, &prepared(1));
-    assert_eq!(cuts.progress(&world.state, id, 0, 12_000), Progress::Prepared);
+    assert_eq!(cuts.progress(&world.state, id, 0, 28_000), Progress::Prepared);
 
     world.place_active(5);
     world.snapshot_op(Op::Hold { id, hold_ms: 1_000 }).unwrap();
     assert_eq!(world.snapshot_op(Op::Hold { id, hold_ms: 2_000 }), Err(Rejected::NotReady));
     assert_eq!(world.record(5).snapshots.live, [id]);
     assert_eq!(world.record(0).snapshots.cut, Some(Cut { id, segments: 3, hold_ms: 1_000 }));
-    assert_eq!(cuts.progress(&world.state, id, 12_000, 12_000), Progress::Awaits(segment(0)));
-    assert_eq!(cuts.orphans(&world.state, 12_000), [], "the hold has a deadline of its own");
+    assert_eq!(cuts.progress(&world.state, id, 28_000, 28_000), Progress::Awaits(segment(0)));
+    assert_eq!(cuts.orphans(&world.state, 28_000), [], "the hold has a deadline of its own");
 
     world.snapshot_op(Op::Restart { id }).unwrap();
     let again = world.revision;
