@@ -278,6 +278,15 @@ fn directories_must_be_mounted_and_usable_and_the_fastest_gets_the_journal() {
         "chmod o+x /srv/closed",
     );
 
+    machine.run(
+        "mkdir -p /srv/linked/tidewater /srv/secret; ln -s /srv/secret /srv/linked/tidewater/chunkserver
+         chown -h nobody /srv/linked/tidewater{,/chunkserver}",
+    );
+    let linked = "--disk /srv/linked:ssd --user nobody --config-dir linked-etc";
+    let linked = disks(linked).replace("--config-dir node1/etc", "");
+    machine.refuses(&linked, 1, "has linked it to another user's directory");
+    machine.run("test $(stat -c %U%a /srv/secret) = root755; rm -rf /var/lib/tidewater");
+
     // Each run corrects the one before, because the chunkserver has not started.
     let system = "/var/lib/tidewater/chunkserver";
     for (flags, data) in [
