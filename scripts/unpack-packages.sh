@@ -16,7 +16,7 @@ if [ ! -e "$directory/complete" ]; then
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   plan=$(apt-get install -s --no-install-recommends "$@")
-  mapfile -t missing < <(awk '/^Inst / { print $2 }' <<<"$plan")
+  mapfile -t missing < <(sed -n 's/^Inst \([^ ]*\) [^(]*(\([^ ]*\) .*/\1=\2/p' <<<"$plan")
   (cd "$work" && apt-get download -qq "$@" "${missing[@]}" >&2)
   for package in "$work"/*.deb; do dpkg -x "$package" "$directory"; done
   touch "$directory/complete"

@@ -85,7 +85,9 @@ impl<D: LocalBlockDevice> Export<D> {
         &self.device
     }
 
-    pub(crate) async fn read(&self, offset: u64, len: u64) -> Result<Bytes, BlockError> {
+    /// Reads a range of any alignment.
+    #[doc(hidden)]
+    pub async fn read(&self, offset: u64, len: u64) -> Result<Bytes, BlockError> {
         let around = SectorRange::new(offset, len);
         let io = Io::Read { offset: around.start, len: (around.end - around.start) as u32 };
         match self.device.submit(io).await? {
@@ -96,18 +98,47 @@ impl<D: LocalBlockDevice> Export<D> {
         }
     }
 
-    pub(crate) async fn write(
-        &self,
-        offset: u64,
-        data: Bytes,
-        fua: bool,
-    ) -> Result<(), BlockError> {
+    /// Writes at any alignment, after the earlier changes of the same range.
+    #[doc(hidden)]
+    pub async fn write(&self, offset: u64, data: Bytes, fua: bool) -> Result<(), BlockError> {
         let len = data.len() as u64;
         if SectorRange::new(offset, len).is_whole(offset, len) {
             let _held = self.lock.hold(offset..offset + len).await;
             return self.device.submit(Io::Write { offset, data, fua }).await.map(drop);
         }
         let _held = self.lock.hold(self.changed(offset, len)).await;
+        Box::pin(self.write_parts(offset, data, fua)).await
+    }
+
+    /// Writes `data` if the range holds `expected`. Otherwise returns the index of the first byte that differs.
+    ///
+    /// The comparison excludes only this export's other writes, so the device must not be [shared](Self::shared).
+    #[doc(hidden)]
+    pub async fn compare_and_write(
+        &self,
+        offset: u64,
+        expected: &[u8],
+        data: Bytes,
+        fua: bool,
+    ) -> Result<Option<usize>, BlockError> {
+        assert!(!self.shared && expected.len() == data.len());
+        let len = data.len() as u64;
+        let _held = self.lock.hold(self.changed(offset, len)).await;
+        let stored = self.read(offset, len).await?;
+        let difference =
+            stored.iter().zip(expected).position(|(stored, expected)| stored != expected);
+        if difference.is_none() {
+            self.write_locked(offset, data, fua).await?;
+        }
+        Ok(difference)
+    }
+
+    /// Writes at any alignment. The caller must have locked the [`changed`](Self::changed) range.
+    async fn write_locked(&self, offset: u64, data: Bytes, fua: bool) -> Result<(), BlockError> {
+        let len = data.len() as u64;
+        if SectorRange::new(offset, len).is_whole(offset, len) {
+            return self.device.submit(Io::Write { offset, data, fua }).await.map(drop);
+        }
         Box::pin(self.write_parts(offset, data, fua)).await
     }
 
@@ -189,8 +220,23 @@ impl<D: LocalBlockDevice> Export<D> {
 
     /// Writes explicit zeroes, keeping the range allocated so that later writes cannot run out of space.
     pub(crate) async fn fill(&self, offset: u64, len: u64, fua: bool) -> Result<(), BlockError> {
+        self.repeat(offset, len, &[0], fua).await
+    }
+
+    /// Fills a range with `pattern`, whose length must divide `offset` and the size of a chunk. The whole range is locked
+    /// once, so that no later write is overwritten.
+    #[doc(hidden)]
+    pub async fn repeat(
+        &self,
+        offset: u64,
+        len: u64,
+        pattern: &[u8],
+        fua: bool,
+    ) -> Result<(), BlockError> {
+        let _held = self.lock.hold(self.changed(offset, len)).await;
         let end = offset + len;
-        let zeroes = BytesMut::zeroed(CHUNK_BYTES as usize).freeze();
+        let filled =
+            Bytes::from(pattern.repeat((len.min(CHUNK_BYTES) as usize).div_ceil(pattern.len())));
         let chunks = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
         let failure = OnceCell::new();
         let writes = chunks.take_while(|_| failure.get().is_none()).map(|chunk| {
@@ -198,7 +244,7 @@ impl<D: LocalBlockDevice> Export<D> {
             let to = (chunk + 1) * CHUNK_BYTES;
             let from = from.max(offset);
             let to = to.min(end);
-            self.write(from, zeroes.slice(..(to - from) as usize), fua)
+            self.write_locked(from, filled.slice(..(to - from) as usize), fua)
         });
         let mut writes = stream::iter(writes).buffer_unordered(FILLS_MAX);
         // Dropping a started write would unlock its range while it can still be applied.
@@ -212,7 +258,8 @@ impl<D: LocalBlockDevice> Export<D> {
     }
 
     /// Zeroes a range and frees the chunks that it fully covers.
-    pub(crate) async fn zero(&self, offset: u64, len: u64, fua: bool) -> Result<(), BlockError> {
+    #[doc(hidden)]
+    pub async fn zero(&self, offset: u64, len: u64, fua: bool) -> Result<(), BlockError> {
         let around = SectorRange::new(offset, len);
         if around.is_whole(offset, len) {
             let _held = self.lock.hold(offset..offset + len).await;
@@ -250,7 +297,8 @@ impl<D: LocalBlockDevice> Export<D> {
     }
 
     /// Returns the runs of data and holes from `offset`. The last may extend to the end of its sector.
-    pub(crate) async fn extents(&self, offset: u64, len: u64) -> Result<Vec<Run>, BlockError> {
+    #[doc(hidden)]
+    pub async fn extents(&self, offset: u64, len: u64) -> Result<Vec<Run>, BlockError> {
         let around = SectorRange::new(offset, len);
         let io = Io::Extents { offset: around.start, len: around.end - around.start };
         let IoDone::Extents(mut runs) = self.device.submit(io).await? else {
@@ -310,6 +358,23 @@ mod tests {
                 device.submit(io).await
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_waits_for_all_of_an_earlier_fill_or_comparison() {
+        let device = MemDevice::new(32 * CHUNK_BYTES);
+        let export = Export::new("disk", "in memory", RefusesSecond(device.clone()));
+        let last = 31 * CHUNK_BYTES;
+        let sector = |byte| Bytes::from(vec![byte; 512]);
+        let results = futures::join!(
+            export.repeat(2 * CHUNK_BYTES, 30 * CHUNK_BYTES, &[1], false),
+            export.compare_and_write(last, &[1; 512], sector(2), false),
+            export.compare_and_write(last, &[1; 512], sector(3), false),
+            export.write(last + 512, sector(4), false),
+        );
+        assert_eq!(results, (Ok(()), Ok(None), Ok(Some(0)), Ok(())));
+        let stored = device.read_at(last, 1536).await.expect("read");
+        assert_eq!(stored, [[2; 512], [4; 512], [1; 512]].concat());
     }
 
     #[tokio::test(start_paused = true)]

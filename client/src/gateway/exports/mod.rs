@@ -5,6 +5,7 @@
 
 mod attached;
 mod catalog;
+mod embedded;
 mod export;
 mod handle;
 mod leftover;
