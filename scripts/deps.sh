@@ -8,6 +8,7 @@
 #   scripts/deps.sh ceph         Ceph, which only the benchmark runs
 #   scripts/deps.sh nextest      cargo-nextest, which runs the tests
 #   scripts/deps.sh deny         cargo-deny, which checks licences and advisories
+#   scripts/deps.sh cbindgen     cbindgen, which generates the C header
 #   scripts/deps.sh machete      cargo-machete, which finds unused dependencies
 #
 # Debian packages are installed as root or with a sudo that asks nothing; otherwise the line to run is
@@ -41,6 +42,14 @@ cargo_tool() {
   return 1
 }
 
+# The header's text depends on the version. Debian 12 has this one for its browsers, which saves compiling it.
+install_cbindgen() {
+  local version=0.29.4 prefix=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/cbindgen/usr
+  is_installed() { [ "$("$prefix/bin/cbindgen" --version 2>/dev/null)" = "cbindgen $version" ]; }
+  is_installed || "$(dirname "$0")/unpack-packages.sh" cbindgen cbindgen-web >/dev/null || true
+  is_installed || env -u CARGO_TARGET_DIR cargo install --quiet --locked --debug --force --root "$prefix" "cbindgen@$version" >&2
+}
+
 # package, then a command or file that shows it is there
 build_needs='
 g++ g++
@@ -69,6 +78,7 @@ nftables nft
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 python3 python3
 git git
+pkgconf pkg-config
 libjson-perl /usr/share/perl5/JSON.pm
 libjson-xs-perl /usr/lib/*/perl5/*/JSON/XS.pm
 '
@@ -91,6 +101,12 @@ libgoogle-perftools4 /usr/lib/*/libtcmalloc.so.4
 '
 cost_needs='
 valgrind valgrind
+'
+libnbd_needs='
+python3-libnbd /usr/lib/python3/dist-packages/nbd.py
+'
+wheel_needs='
+python3-venv /usr/lib/python3*/ensurepip
 '
 lint_needs='
 shellcheck shellcheck
@@ -171,6 +187,10 @@ for set in "$@"; do
   case $set in
     nextest | deny | machete)
       cargo_tool "$set" || unavailable "cargo-$set"
+      continue
+      ;;
+    cbindgen)
+      [ $list = yes ] || install_cbindgen || unavailable cbindgen
       continue
       ;;
     helm | ruff | mypy)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs a built binary with its manual pages and shell completions.
+# Installs a built binary with its C library, manual pages and shell completions.
 #
 #   scripts/install.sh BINARY PREFIX
 #
@@ -33,6 +33,8 @@ fi
 mv "$partial" "$prefix/bin/tidewater"
 install -m 0755 "$root/packaging/libvirt/tidewater-qemu" "$prefix/bin/"
 install -D -m 0644 -t "$prefix/lib/udev/rules.d" "$root"/packaging/udev/*.rules
+
+"$root/scripts/install-library.sh" "$binary" "$prefix"
 
 mkdir -p "$prefix/sbin"
 for helper in mount.tidewater umount.tidewater; do ln -sf ../bin/tidewater "$prefix/sbin/$helper"; done

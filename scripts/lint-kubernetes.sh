@@ -27,7 +27,8 @@ else
 fi
 
 if command -v mypy >/dev/null; then
-  mypy --strict --no-error-summary --python-version 3.11 --cache-dir "$cache/mypy-cache" scripts
+  mypy --strict --no-error-summary --python-version 3.11 --cache-dir "$cache/mypy-cache" scripts benches/bindings.py \
+    client/python/{tidewater,examples,tests}
 else
   echo "mypy is not installed: the types of the Python scripts are not checked"
 fi

@@ -18,8 +18,20 @@ architecture=$(uname -m)
 name=tidewater-$version-$architecture
 stage=$work/$name/root
 "$root/scripts/stage.sh" "$binary" "$stage" /usr/lib/systemd/system
-"$root/scripts/check-symbols.sh" "$stage/usr/bin/tidewater" "$stage"/usr/lib/tidewater/*
+"$root/scripts/check-symbols.sh" "$stage/usr/bin/tidewater" "$stage"/usr/lib/tidewater/* "$stage"/usr/lib/libtidewater.so.*
 mv "$stage"/usr/share/zsh/{vendor-completions,site-functions}
+
+mkdir -p "$output"
+install -m 0755 -t "$work/$name" "$root/packaging/tar/install.sh"
+install -D -m 0755 -t "$work/$name/scripts" "$root"/packaging/scripts/*.sh
+tar --create --directory "$work" --owner 0 --group 0 --sort name "$name" | gzip -n "-$level" >"$output/$name.tar.gz"
+
+# Red Hat keeps 64-bit libraries in lib64. The archive's stay in lib, which ldconfig searches on every distribution.
+if [ -e "$stage/usr/lib/libtidewater.so" ]; then
+  mkdir "$stage/usr/lib64"
+  mv "$stage"/usr/lib/libtidewater.so* "$stage/usr/lib64/"
+  sed -i '/^libdir=/s/$/64/' "$stage/usr/share/pkgconfig/tidewater.pc"
+fi
 
 # The package owns only the directories that have its name in their path.
 (
@@ -33,14 +45,9 @@ for script in after-install before-removal; do
   sed 's/%/%%/g' "$root/packaging/scripts/$script.sh" >"$work/$script.sh"
 done
 
-mkdir -p "$output"
 rpmbuild --quiet -bb --define "_topdir $work/rpm" --define "_tmppath $work" --define "_dbpath $work/database" \
   --define "_rpmdir $output" --define "_binary_payload w$level.gzdio" --define "tidewater_version ${version//-/\~}" \
   --define "tidewater_work $work" --define "tidewater_stage $stage" --define "_rpmfilename $name.rpm" \
   "$root/packaging/rpm/tidewater.spec" >&2
 echo "$output/$name.rpm"
-
-install -m 0755 -t "$work/$name" "$root/packaging/tar/install.sh"
-install -D -m 0755 -t "$work/$name/scripts" "$root"/packaging/scripts/*.sh
-tar --create --directory "$work" --owner 0 --group 0 --sort name "$name" | gzip -n "-$level" >"$output/$name.tar.gz"
 echo "$output/$name.tar.gz"

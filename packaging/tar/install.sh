@@ -30,6 +30,7 @@ install_all() {
   for file in $obsolete; do rm -f "/$file"; done
   echo "$files" >$manifest
   find etc -type f | while read -r file; do [ -e "/$file" ] || install_file "$file"; done
+  /sbin/ldconfig
   "$here/scripts/after-install.sh" configure
 }
 
@@ -38,6 +39,7 @@ remove_all() {
   "$here/scripts/before-removal.sh" remove
   while read -r file; do rm -f "/$file"; done <$manifest
   rm $manifest
+  /sbin/ldconfig
   find /usr/lib/tidewater /usr/share/tidewater /usr/share/doc/tidewater -depth -type d -empty -delete 2>/dev/null || true
   if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi
 }

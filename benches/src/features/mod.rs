@@ -3,6 +3,7 @@
 mod access;
 mod background;
 mod balance;
+mod bindings;
 mod console;
 mod cores;
 mod cost;
@@ -15,6 +16,7 @@ mod files;
 mod handover;
 mod hints;
 mod import;
+mod iscsi;
 mod journal;
 mod large;
 mod limits;
@@ -35,6 +37,7 @@ mod telemetry;
 mod tiering;
 mod tls;
 mod vhost;
+mod volumes;
 mod webhook;
 mod witness;
 
@@ -51,6 +54,8 @@ pub(crate) enum Feature {
     Background(background::Args),
     /// The segment planner: a large round, relief of a saturated server, and handover pauses
     Balance(balance::Args),
+    /// The C library and the Python package against the Rust library and libnbd
+    Bindings(bindings::Args),
     /// Start-up of `tidewater up`, the console's page loads, and its cost to the meta leader
     Console(console::Args),
     /// One volume on several threads: throughput, and each thread's CPU time
@@ -73,6 +78,8 @@ pub(crate) enum Feature {
     Hints(hints::Args),
     /// `volume import` against `qemu-img convert` to the gateway
     Import(import::Args),
+    /// iSCSI against NBD, and against `tgt` over a raw device
+    Iscsi(iscsi::Args),
     /// Live migration: what moving a disk's lock adds to the guest's pause
     Handover(handover::Args),
     /// Write latency with a slow system disk: the layout of `setup` against a hand-made one
@@ -115,6 +122,8 @@ pub(crate) enum Feature {
     Renewal(renewal::Args),
     /// vhost-user-blk against NBD: throughput, CPU time per request, and idle CPU use
     Vhost(vhost::Args),
+    /// A thousand open volumes in one process: descriptors, threads, and the speed of a busy one
+    Volumes(volumes::Args),
     /// Webhooks: the time from the death of a host to its notification
     Webhook(webhook::Args),
     /// Two hosts and a witness: the pause when a machine is lost or the link breaks
@@ -127,6 +136,7 @@ impl Feature {
             Self::Access(args) => access::run(args),
             Self::Background(args) => background::run(args),
             Self::Balance(args) => balance::run(args),
+            Self::Bindings(args) => bindings::run(args),
             Self::Console(args) => console::run(args),
             Self::Cores(args) => cores::run(args),
             Self::Cost(args) => cost::run(args),
@@ -138,6 +148,7 @@ impl Feature {
             Self::Files(args) => files::run(args),
             Self::Hints(args) => hints::run(args),
             Self::Import(args) => import::run(args),
+            Self::Iscsi(args) => iscsi::run(args),
             Self::Handover(args) => handover::run(args),
             Self::Journal(args) => journal::run(args),
             Self::Large(args) => large::run(args),
@@ -159,6 +170,7 @@ impl Feature {
             Self::Tls(args) => tls::run(args),
             Self::Renewal(args) => renewal::run(args),
             Self::Vhost(args) => vhost::run(args),
+            Self::Volumes(args) => volumes::run(args),
             Self::Webhook(args) => webhook::run(args),
             Self::Witness(args) => witness::run(args),
         }

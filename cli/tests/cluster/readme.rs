@@ -72,15 +72,6 @@ fn the_make_targets_of_the_pages_are_there() {
 }
 
 #[test]
-fn the_volumes_guide_quotes_the_example_program() {
-    let example = page("client/examples/hello.rs");
-    assert!(
-        page("docs/guides/volumes.md").contains(&example),
-        "the guide differs from client/examples/hello.rs"
-    );
-}
-
-#[test]
 fn the_readme_of_the_library_quotes_its_short_example() {
     let example = page("client/examples/clone.rs");
     assert!(page("client/README.md").contains(&example), "the README differs from the example");

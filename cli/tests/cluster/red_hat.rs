@@ -150,6 +150,9 @@ fn the_packaged_binary_passes_the_demo_on_glibc_2_34_without_io_uring() {
     for path in loaded.lines().filter_map(|line| line.split(" => ").nth(1)) {
         assert!(path.starts_with(here) || path.starts_with(&glibc), "{loaded}");
     }
+    // Preloading binds every symbol of the C library.
+    let preload = format!("LD_PRELOAD={here}/usr/lib/libtidewater.so.0");
+    isolated(&["LD_BIND_NOW=1", &preload, &installed, "version"]);
     deny_io_uring();
     isolated(&[&installed, "demo", "--scenario", "faults", "--seconds", "10s", "--dir", here]);
 }

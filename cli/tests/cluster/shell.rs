@@ -103,7 +103,12 @@ impl Shell {
 
     /// Runs a command and asserts that it succeeds.
     pub(crate) fn run(&self, text: &str) {
-        let code = self.code_of(text);
+        self.run_within(text, LIMIT);
+    }
+
+    /// Like [`Self::run`], for a command that may take longer than [`LIMIT`].
+    pub(crate) fn run_within(&self, text: &str, limit: Duration) {
+        let code = finish(&mut self.command(text).spawn().expect("starts"), text, limit).code();
         assert_eq!(code, Some(0), "{text}\n{}", self.printed());
     }
 

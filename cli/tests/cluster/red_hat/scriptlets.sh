@@ -45,6 +45,8 @@ check_installation() {
   only_reloaded
   inside tidewater version
   inside getent group tidewater-nbd
+  [ -e "$root$(inside pkg-config --variable libdir tidewater)/libtidewater.so" ]
+  [ "$1" = rpm ] || inside ldconfig -p | grep -F libtidewater.so.0
   [ "$(inside stat -c '%U:%G %a' /etc/tidewater/{tls,backup.env} /var/lib/tidewater-meta-nodes | xargs)" = \
     'root:tidewater 750 root:root 600 tidewater:tidewater 755' ]
   [ -L "$root/usr/sbin/mount.tidewater" ]
