@@ -8,13 +8,16 @@ use std::{
     time::Duration,
 };
 
+#[cfg(feature = "profiling")]
 use hdrhistogram::Histogram;
 
 use crate::{device::Io, in_flight::InFlight, throttle::Meter};
 
 /// Upper bound of the latency histogram. Longer latencies are clamped.
+#[cfg(feature = "profiling")]
 const LATENCY_MAX_US: u64 = 120_000_000;
 /// Significant digits of the histogram, giving 1% precision.
+#[cfg(feature = "profiling")]
 const DIGITS: u8 = 2;
 
 /// The operation categories for which statistics are kept.
@@ -59,10 +62,12 @@ impl Op {
 }
 
 struct OpStats {
+    count: AtomicU64,
     errors: AtomicU64,
     bytes: AtomicU64,
     micros: AtomicU64,
     /// Shared with the metrics reader. The lock is held only to record or clone.
+    #[cfg(feature = "profiling")]
     latency_us: Mutex<Histogram<u64>>,
 }
 
@@ -88,15 +93,24 @@ pub struct OpSnapshot {
     pub bytes: u64,
     /// Total latency of successful operations in microseconds.
     pub micros: u64,
-    /// Latency distribution of successful operations in microseconds.
+    /// Latency distribution of successful operations in microseconds. Needs the feature `profiling`.
+    #[cfg(feature = "profiling")]
     pub latency_us: Histogram<u64>,
 }
 
 impl Default for OpStats {
     fn default() -> Self {
-        let histogram = Histogram::new_with_max(LATENCY_MAX_US, DIGITS).expect("bounds are valid");
-        let (errors, bytes, micros) = Default::default();
-        Self { errors, bytes, micros, latency_us: Mutex::new(histogram) }
+        let (count, errors, bytes, micros) = Default::default();
+        Self {
+            count,
+            errors,
+            bytes,
+            micros,
+            #[cfg(feature = "profiling")]
+            latency_us: Histogram::new_with_max(LATENCY_MAX_US, DIGITS)
+                .expect("bounds are valid")
+                .into(),
+        }
     }
 }
 
@@ -108,11 +122,12 @@ impl VolumeStats {
             stats.errors.fetch_add(1, Ordering::Relaxed);
             return;
         }
+        stats.count.fetch_add(1, Ordering::Relaxed);
         stats.bytes.fetch_add(bytes, Ordering::Relaxed);
         let micros = took.as_micros() as u64;
         stats.micros.fetch_add(micros, Ordering::Relaxed);
-        let mut latency = stats.latency_us.lock().unwrap_or_else(PoisonError::into_inner);
-        latency.saturating_record(micros);
+        #[cfg(feature = "profiling")]
+        stats.latency_us.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
     }
 
     /// Adds `times` to the retry counter.
@@ -144,15 +159,15 @@ impl VolumeStats {
     pub fn snapshot(&self) -> Vec<OpSnapshot> {
         let snapshot = |op: Op| {
             let stats = &self.ops[op as usize];
-            let latency_us =
-                stats.latency_us.lock().unwrap_or_else(PoisonError::into_inner).clone();
             OpSnapshot {
                 op,
-                count: latency_us.len(),
+                // Read before the count, so that no bucket exceeds the count.
+                #[cfg(feature = "profiling")]
+                latency_us: stats.latency_us.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+                count: stats.count.load(Ordering::Relaxed),
                 errors: stats.errors.load(Ordering::Relaxed),
                 bytes: stats.bytes.load(Ordering::Relaxed),
                 micros: stats.micros.load(Ordering::Relaxed),
-                latency_us,
             }
         };
         Op::ALL.map(snapshot).into()

@@ -76,7 +76,7 @@ pub use wire::{convert, frame, header, peer};
 #[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
 pub mod rpc {
     #[cfg(not(feature = "server"))]
-    include!("../generated/clients.rs");
+    include!("../generated/clients.rs.in");
     #[cfg(feature = "server")]
     include!(concat!(env!("OUT_DIR"), "/clients.rs"));
     #[cfg(feature = "server")]
@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn generated_clients_are_current() {
         let current = include_str!(concat!(env!("OUT_DIR"), "/clients.rs"));
-        let path = "generated/clients.rs";
+        // The suffix keeps formatters away from the file.
+        let path = "generated/clients.rs.in";
         if env::var_os("TIDEWATER_WRITE_GOLDEN").is_some() {
             fs::write(path, current).unwrap();
         }

@@ -1,7 +1,7 @@
 //! The keys of encrypted volumes.
 //!
 //! A volume is encrypted in the client, with a random master key. The cluster stores that key only in slots, each of
-//! which one [`Secret`] opens.
+//! which one [`Secret`] opens. Without the feature `encryption`, constructing a secret fails.
 //!
 //! ```no_run
 //! use tidewater_client::{Cluster, CreateOptions, Open, keys::{Secret, SecretKind}};
@@ -16,19 +16,22 @@
 
 #[doc(hidden)]
 pub mod aead;
+#[cfg_attr(not(feature = "encryption"), path = "disabled.rs")]
+mod backend;
 mod directory;
 mod secret;
 #[doc(hidden)]
 pub mod slot;
 mod volume;
+#[cfg(feature = "encryption")]
 mod xts;
 
+pub(crate) use self::{
+    backend::Xts,
+    volume::{Access, Keyring, refusal},
+};
 pub use self::{
     secret::{Secret, SecretError, SecretKind},
     slot::Key,
     volume::{Encryption, VolumeKey},
-};
-pub(crate) use self::{
-    volume::{Access, Keyring, refusal},
-    xts::Xts,
 };

@@ -5,7 +5,7 @@ use std::{fmt, fs::File, io::Read as _, path::Path};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::aead;
+use super::{aead, backend::stretch};
 
 const KEY_BYTES_MIN: usize = 32;
 const SECRET_BYTES_MAX: usize = 64 << 10;
@@ -72,6 +72,11 @@ impl Secret {
     pub fn new(kind: SecretKind, content: &[u8]) -> Result<Self, SecretError> {
         let invalid =
             |problem: &str| SecretError { message: format!("the {kind} {problem}"), hint: None };
+        if cfg!(not(feature = "encryption")) {
+            return Err(invalid(
+                "cannot be used; build tidewater-client with the feature `encryption`",
+            ));
+        }
         if content.len() > SECRET_BYTES_MAX {
             return Err(invalid("is longer than 64 KiB"));
         }
@@ -117,23 +122,13 @@ impl Secret {
         &self.bytes
     }
 
-    /// The key that encrypts the master key. The costs are part of the format, so a provider cannot change them.
+    /// The key that encrypts the master key.
     pub(super) async fn wrapping_key(&self, salt: [u8; 32]) -> Zeroizing<Vec<u8>> {
         if self.kind == SecretKind::KeyFile {
             return aead::derive(&self.bytes, &salt, "key file").to_vec().into();
         }
-        let config = argon2::Config {
-            variant: argon2::Variant::Argon2id,
-            version: argon2::Version::Version13,
-            mem_cost: 64 << 10,
-            time_cost: 3,
-            lanes: 4,
-            hash_length: 32,
-            ..argon2::Config::default()
-        };
         let passphrase = self.bytes.clone();
-        let hash = move || argon2::hash_raw(&passphrase, &salt, &config);
-        let key = tokio::task::spawn_blocking(hash).await.expect("hashing does not panic");
-        key.expect("the parameters are valid").into()
+        let hash = move || stretch(&passphrase, &salt);
+        tokio::task::spawn_blocking(hash).await.expect("hashing does not panic").into()
     }
 }

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::{
     aead,
+    backend::{from_json, json},
     secret::{Secret, SecretKind},
 };
 
@@ -45,10 +46,6 @@ pub fn check_label(label: &str) -> Result<(), String> {
         return Err(format!("a label must be one line of at most {LABEL_BYTES_MAX} bytes"));
     }
     Ok(())
-}
-
-pub(super) fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("the parts of a slot are serialisable")
 }
 
 /// Describes a secret that opens a volume or a repository.
@@ -166,7 +163,7 @@ impl Unlocked {
 
     fn details(&self, slot: &Slot) -> Option<Details> {
         let details = aead::decrypt(&self.master, &slot.fields(), slot.details.clone())?;
-        serde_json::from_slice(&details).ok()
+        from_json(&details)
     }
 
     /// Whether a holder of the master key has written the slot.

@@ -11,15 +11,16 @@ use zeroize::Zeroizing;
 
 use super::{
     aead::derive,
+    backend::{Xts, from_json, json},
     directory,
     secret::Secret,
-    slot::{Key, Slot, Unlocked, json},
-    xts::Xts,
+    slot::{Key, Slot, Unlocked},
 };
 
 const MASTER_BYTES: usize = 32;
 
 /// Whether an [imported](crate::Cluster::import_volume_with) volume is encrypted.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Encryption {
@@ -78,7 +79,7 @@ impl VolumeKey {
         let bytes = Zeroizing::new(bytes);
         let (master, id) = bytes.split_at_checked(MASTER_BYTES)?;
         let id = str::from_utf8(id).ok().filter(|id| !id.is_empty())?.to_owned();
-        Some(Self { id, master: master.to_vec().into() })
+        cfg!(feature = "encryption").then(|| Self { id, master: master.to_vec().into() })
     }
 
     /// Opens the slots of the volume `name` that are stored outside a cluster, as in a backup.
@@ -185,7 +186,7 @@ impl Keyring {
     fn parse(name: &str, rpc::VolumeKeys { volume, generation, keys }: rpc::VolumeKeys) -> Self {
         let rpc::KeySlots { master_id, slots } = keys.unwrap_or_default();
         let parse = |text: String| {
-            let slot = serde_json::from_str(&text).ok();
+            let slot = from_json(text.as_bytes());
             (text, slot)
         };
         let slots = slots.into_iter().map(parse).collect();

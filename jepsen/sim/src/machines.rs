@@ -20,12 +20,8 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    FutureExt as _, StreamExt as _,
-    channel::{mpsc, oneshot},
-    future::LocalBoxFuture,
-    task::AtomicWaker,
-};
+use futures::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, task::AtomicWaker};
+use futures_channel::{mpsc, oneshot};
 use tidewater_client::{
     BlockError, MetaCode, MetaError, Open, OpenError,
     simulation::{self, Disks, Host, HostedSession, MetaReply, MetaRequest},

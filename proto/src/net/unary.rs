@@ -2,6 +2,10 @@
 //!
 //! Tonic's call path is generic over the message types, so it would be compiled again for each of about 150 methods.
 //! Here it handles only [`Bytes`], and each method adds just its encoding and decoding.
+#![cfg_attr(
+    not(feature = "server"),
+    allow(dead_code, reason = "only the generated servers use half of it")
+)]
 
 use std::{convert::Infallible, sync::Arc};
 

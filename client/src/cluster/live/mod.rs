@@ -92,6 +92,7 @@ impl LiveError {
     }
 }
 
+#[doc(hidden)]
 impl Cluster {
     /// Runs or resumes the job of a live restore, in place of any earlier job. It outlasts outages of the cluster and of
     /// the source. Dropping the future only interrupts the restore.

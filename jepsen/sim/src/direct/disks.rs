@@ -3,10 +3,8 @@
 use std::{io, rc::Rc};
 
 use bytes::Bytes;
-use futures::{
-    channel::oneshot,
-    future::{LocalBoxFuture, ready},
-};
+use futures::future::{LocalBoxFuture, ready};
+use futures_channel::oneshot;
 use tidewater_client::simulation::{Disks, SlotFile};
 use tidewater_proto::rpc;
 

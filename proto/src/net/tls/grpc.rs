@@ -9,9 +9,9 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tonic::transport::{Channel, Endpoint, Uri, server::Connected};
+use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::{Caller, Credentials, Mode, Stream, disputes::is_dispute};
+use super::{Credentials, Mode, Stream, disputes::is_dispute};
 use crate::{meta_client::CONNECT_TIMEOUT, users};
 
 /// Time to connect, handshake and receive the server's settings. This takes three round trips and work by the server,
@@ -105,7 +105,7 @@ async fn connect_tls(
     Err(HandshakeError { handshake: "TLS handshake", address, reason }.into())
 }
 
-/// Authenticates accepted connections. tonic puts each one's [`Caller`] in the extensions of its requests.
+/// Authenticates accepted connections. tonic puts each one's [`Caller`](super::Caller) in the extensions of its requests.
 pub fn incoming(
     sockets: impl futures::Stream<Item = io::Result<TcpStream>>,
     credentials: Option<Credentials>,
@@ -135,10 +135,11 @@ pub fn incoming(
     sockets.map(handshake).buffer_unordered(HANDSHAKES_MAX).filter_map(ready)
 }
 
-impl Connected for Stream {
-    type ConnectInfo = Caller;
+#[cfg(feature = "server")]
+impl tonic::transport::server::Connected for Stream {
+    type ConnectInfo = super::Caller;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> Self::ConnectInfo {
         self.caller()
     }
 }
