@@ -137,8 +137,15 @@ fn the_guide_gets_one_table_back_while_the_database_runs() {
     run("tidewater snapshot create pg/data@monday pg/wal@monday --timeout 1m");
     run(&format!("{psql} 'DROP TABLE orders; CREATE TABLE later AS SELECT 7 AS id'"));
 
-    for text in GUIDE.into_iter().flat_map(section) {
-        run(&text);
+    let commands: Vec<_> = GUIDE.into_iter().flat_map(section).collect();
+    let start = commands.iter().find(|text| text.contains("pg_ctl start")).expect("a command");
+    for text in &commands {
+        if text.starts_with("ln ") {
+            // A reader who skips this command must not start the copy on the live WAL.
+            let pid = "/srv/scratch/db/postmaster.pid";
+            run(&format!("rm {pid}; if {start}; then false; fi; [ ! -e {pid} ]"));
+        }
+        run(text);
     }
     run(&format!(
         "[ $({psql} 'SELECT sum(orders.id) + max(later.id) FROM orders, later') = 500507 ]"
