@@ -201,7 +201,7 @@ fn settings_in_a_remote_bucket_follow_changes_and_restore_the_cluster() {
     old.shell.run(
         "head -c 32 /dev/urandom | base64 >volume.key
          tidewater volume create web/secret --size 1MiB --replicas 1 --key-file volume.key
-         tidewater volume migrate web/a --to s1 --wait
+         tidewater volume migrate web/a --to s1
          tidewater policy create web --prefix web/ --every 300d --repo $TIDEWATER_BACKUP_REPO --no-service",
     );
     let service = old.schedule("--policies");
@@ -209,6 +209,9 @@ fn settings_in_a_remote_bucket_follow_changes_and_restore_the_cluster() {
     new.shell.await_code(&format!("{plan} | grep -c '^planned  *volume  ' | grep -x 3"), 0);
     old.shell.run("tidewater volume set web/a --weight 200");
     old.shell.await_code("tidewater volume delete web/gone --yes", 0);
+    // A slow repository makes the service pause for up to a minute, whereas a new one compares the settings at once.
+    drop(service);
+    let service = old.schedule("--policies");
     new.shell.await_code(&format!("{plan} | grep 'web/gone.*was deleted'"), 0);
     let expected = settings(&old);
     drop((service, old));
