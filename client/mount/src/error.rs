@@ -259,7 +259,9 @@ impl Error {
                 _ if source.is_denied() => "use a certificate that is granted the volume",
                 _ => CHECK_HEALTH,
             },
-            Self::Open(OpenError::Malformed { .. }) | Self::Block(_) => CHECK_HEALTH,
+            Self::Open(OpenError::Malformed { .. } | OpenError::Forked) | Self::Block(_) => {
+                CHECK_HEALTH
+            }
             Self::Open(OpenError::Thread) => "raise the limits on processes and open files",
             Self::Unformatted { .. } => "--format creates a file system",
             Self::Mount(source) if matches!(**source, Self::Tool { .. }) => {
