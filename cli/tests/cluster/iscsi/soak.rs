@@ -130,8 +130,13 @@ fn qemu_loses_no_write_in_fifty_kills_and_twenty_switchovers() {
         }
         progress.await_resumed();
         let switch_over = |_| {
-            stage.await_serving(0, 2);
-            stage.run(&["program", "switchover", &program]).expect_code(0);
+            // A busy machine may start a failover of its own, which refuses the command.
+            let switched = wait_until("a switchover", LIMIT, || {
+                stage.await_serving(0, 2);
+                let ran = stage.run(&["program", "switchover", &program]);
+                if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+            });
+            switched.expect("switched over");
             progress.await_resumed()
         };
         print_pauses("switchovers", (0..SWITCHOVERS).map(switch_over).collect());
