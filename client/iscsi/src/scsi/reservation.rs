@@ -135,7 +135,7 @@ impl Reservations {
         let mut body = Vec::new();
         match action {
             READ_KEYS => {
-                body.extend(self.registrations.iter().flat_map(|known| known.key.to_be_bytes()))
+                body.extend(self.registrations.iter().flat_map(|known| known.key.to_be_bytes()));
             }
             READ_RESERVATION => {
                 if let Some(Reservation { kind, holder }) = &self.reservation {

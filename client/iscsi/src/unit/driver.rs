@@ -183,7 +183,7 @@ impl Driver {
         }
         match TcpStream::from_std(stream) {
             Ok(stream) => {
-                self.connections.push(Connection { id: self.target.join(arrival), stream, inbox })
+                self.connections.push(Connection { id: self.target.join(arrival), stream, inbox });
             }
             Err(error) => tracing::warn!(%error, "cannot register an iSCSI connection"),
         }

@@ -412,7 +412,7 @@ impl Target {
                 match &operation {
                     Operation::Read(extent) => session.status.read_bytes += extent.len,
                     Operation::Write { data, .. } => {
-                        session.status.written_bytes += data.len() as u64
+                        session.status.written_bytes += data.len() as u64;
                     }
                     _ => {}
                 }
@@ -425,7 +425,7 @@ impl Target {
                 self.storing = Some((id, change));
             }
             Step::Reserved | Step::Done(_) => {
-                self.confirm_reservation(started.ticket.session, id, &[])
+                self.confirm_reservation(started.ticket.session, id, &[]);
             }
         }
         self.started.insert(id, started);
@@ -483,7 +483,7 @@ impl Target {
             match session.phase {
                 Phase::Joining(_) if self.is_settled(&session.nexus.initiator) => self.open(id),
                 Phase::Leaving if !has_deferred && session.link.unsent_bytes() == 0 => {
-                    self.session(id).phase = Phase::Closed
+                    self.session(id).phase = Phase::Closed;
                 }
                 _ => {}
             }
