@@ -626,7 +626,7 @@ impl Authority {
 fn check_replaceable(out: &Path, identity: &Identity) -> Result<(), Failure> {
     let conflict = |what: &dyn Display| {
         Err(Failure::new(Code::Conflict, format!("{} holds {what}", out.display()))
-            .hint("choose another --out directory"))
+            .hint("choose another name, or another directory"))
     };
     if out.join(KEY_FILE).exists() {
         return conflict(&"a certificate authority");

@@ -142,9 +142,16 @@ fn a_device_is_held_exclusively_and_a_write_to_it_stops_the_import() {
     let job = site.start_stalled("$(cat device)");
     site.shell.run("if mkfs.ext4 -n $(cat device) </dev/null; then false; fi");
     site.assert_refused("--resume $(cat device) v", "in use");
-    // The write changes nothing, so the device can resume the import.
-    site.shell.run("dd if=/dev/zero of=$(cat device) bs=4k count=1 oflag=direct conv=notrunc");
+    // The fingerprint does not cover the changed block.
+    site.shell.run(
+        "cp disk.raw original.raw
+         dd if=/dev/urandom of=$(cat device) bs=4k seek=10300 count=1 oflag=direct conv=notrunc",
+    );
     site.assert_stops_at_change(job);
+    site.assert_refused("--resume $(cat device) v", "written sectors");
+    site.shell.run(
+        "old=$(cat device); losetup --find --show original.raw >device; losetup --detach $old",
+    );
     site.shell.run("tidewater volume import --resume $(cat device) v");
     site.assert_holds_image();
 }

@@ -87,7 +87,7 @@ pub(super) async fn resume(
         context.cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() }).await?;
     let (input, _guard) = Input::open(path)?;
     let data_bytes = input.allocated_bytes();
-    let image = args.source(path, input, data_bytes)?;
+    let mut image = args.source(path, input, data_bytes)?;
     let found = image.describe().id;
     match volume.restore.as_ref().and_then(|restore| restore.source.as_ref()) {
         Some(recorded) if recorded.kind() == rpc::LiveSourceKind::Backup => Err(Failure::new(
@@ -95,7 +95,7 @@ pub(super) async fn resume(
             format!("volume {name:?} is being restored from a backup"),
         )
         .hint("use `tidewater backup restore --resume`")),
-        Some(rpc::LiveSource { location, id, .. }) if *id != found => {
+        Some(rpc::LiveSource { location, id, .. }) if !image.continues(id) => {
             let message = format!(
                 "the import of volume {name:?} began with {location} ({id}), and {} differs ({found})",
                 path.display()

@@ -7,7 +7,7 @@ use std::{
     fs::{self, File},
     io,
     ops::Range,
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -35,6 +35,8 @@ const SAMPLES: u64 = 64;
 const NAMES: [&str; 5] = ["dm/uuid", "device/image_id", "device/snap_id", "device/wwid", "wwid"];
 /// The positions of the written and the discarded sectors in a device's `stat`.
 const CHANGED_SECTORS: [usize; 2] = [6, 13];
+/// Separates the parts of a device's id: its contents, its attachment to a host, and its version in that attachment.
+const SEPARATOR: &str = "; ";
 
 pub(super) struct RawImage {
     disk: Arc<Disk>,
@@ -78,6 +80,15 @@ impl RawImage {
         Ok(Self { disk: Arc::new(disk), description })
     }
 
+    /// Takes the `recorded` id of the volume's source, unless this source is known to differ from that one.
+    pub(super) fn continues(&mut self, recorded: &str) -> bool {
+        let is_same = is_same_source(recorded, &self.description.id);
+        if is_same {
+            recorded.clone_into(&mut self.description.id);
+        }
+        is_same
+    }
+
     /// Runs `read` on a thread that may block. Its result counts only if the source is still unchanged afterwards.
     async fn checked<T: Send + 'static>(
         &self,
@@ -103,6 +114,20 @@ impl RawImage {
         };
         tokio::task::spawn_blocking(read).await.expect("reading does not panic")
     }
+}
+
+/// Compares two ids. The write counters of different attachments are unrelated.
+fn is_same_source(first: &str, second: &str) -> bool {
+    let [first, second] = [first, second].map(|id| id.split(SEPARATOR).collect::<Vec<_>>());
+    first == second || first[0] == second[0] && first.get(1) != second.get(1)
+}
+
+/// Names a device from its attachment until its removal or a reboot, which is how long its write counters last.
+fn attachment(sysfs: &Path) -> io::Result<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    // A loop device keeps its directory for its next file, but gets a new sequence number from Linux 5.15.
+    let sequence = fs::read_to_string(sysfs.join("diskseq")).unwrap_or_default();
+    Ok(format!("{}/{}/{}", boot.trim(), sysfs.metadata()?.ino(), sequence.trim()))
 }
 
 impl Source for RawImage {
@@ -155,14 +180,17 @@ impl Disk {
             let end = self.size_bytes / SAMPLES * sample;
             hasher.update(&self.read(end.saturating_sub(BLOCK_BYTES), BLOCK_BYTES)?);
         }
-        let mut state = self.first_version.clone();
-        if let Some(sysfs) = &self.sysfs {
-            state = format!("a device of {} bytes", self.size_bytes);
-            for name in NAMES {
-                hasher.update(&fs::read(sysfs.join(name)).unwrap_or_default());
-            }
+        for attribute in self.sysfs.iter().flat_map(|sysfs| NAMES.map(|name| sysfs.join(name))) {
+            hasher.update(&fs::read(attribute).unwrap_or_default());
         }
-        Ok(format!("{state}, fingerprint {}", &hasher.finalize().to_hex()[..32]))
+        let fingerprint = &hasher.finalize().to_hex()[..32];
+        let version = &self.first_version;
+        let Some(sysfs) = &self.sysfs else {
+            return Ok(format!("{version}, fingerprint {fingerprint}"));
+        };
+        let contents = format!("a device of {} bytes, fingerprint {fingerprint}", self.size_bytes);
+        let attachment = format!("attached as {}", attachment(sysfs).unwrap_or_default());
+        Ok([contents.as_str(), &attachment, version].join(SEPARATOR))
     }
 
     /// The parts of `range` that may hold data, rounded outwards to `unit_bytes`, by which `range` must start aligned.
