@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
@@ -46,30 +45,24 @@ impl Default for Options<'_> {
 pub fn replace(path: &Path, contents: impl AsRef<[u8]>, options: Options<'_>) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidFilename)?;
     let directory = path.parent().filter(|parent| *parent != "").unwrap_or(Path::new("."));
-    let temporary = match options.temporary {
-        Temporary::Suffix(suffix) => {
-            let mut name = name.to_owned();
-            name.push(suffix);
-            let temporary = directory.join(name);
-            // A leftover is not reused, because it may have another owner or be a link.
-            fs::remove_file(&temporary).ok();
-            temporary
-        }
-        Temporary::Random => {
-            // A forked process inherits the hasher's keys, but has another id.
-            directory.join(format!(".tmp{:016x}", RandomState::new().hash_one(std::process::id())))
-        }
-    };
-    let mut file =
-        File::options().write(true).create_new(true).mode(options.mode).open(&temporary)?;
-    let replaced = (options.prepare)(&file)
-        .and_then(|()| file.write_all(contents.as_ref()))
-        .and_then(|()| if options.sync { file.sync_all() } else { Ok(()) })
-        .and_then(|()| fs::rename(&temporary, path));
-    if replaced.is_err() {
-        fs::remove_file(&temporary).ok();
+    let mut builder = tempfile::Builder::new();
+    if let Temporary::Suffix(suffix) = options.temporary {
+        builder.prefix(name).rand_bytes(0).suffix(suffix);
     }
-    replaced?;
+    let temporary = builder.make_in(directory, |temporary| {
+        if let Temporary::Suffix(_) = options.temporary {
+            // A leftover is not reused, because it may have another owner or be a link.
+            fs::remove_file(temporary).ok();
+        }
+        File::options().write(true).create_new(true).mode(options.mode).open(temporary)
+    })?;
+    let mut file = temporary.as_file();
+    (options.prepare)(file)?;
+    file.write_all(contents.as_ref())?;
+    if options.sync {
+        file.sync_all()?;
+    }
+    temporary.persist(path)?;
     if options.sync {
         File::open(directory)?.sync_all()?;
     }

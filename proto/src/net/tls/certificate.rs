@@ -1,6 +1,6 @@
 //! The fields of an X.509 certificate that revocation and expiry depend on.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ::pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::{
     certificate::X509Certificate, extensions::ParsedExtension, parse_x509_certificate,
@@ -113,9 +113,8 @@ pub(super) fn printable(name: &X509Name<'_>) -> String {
 
 /// Encodes `der` as PEM. Lines must end in LF, because the text is stored in the replicated state and hashed.
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
-    // 48 bytes fill a line of 64 characters.
-    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    ::pem::encode_config(&Pem::new(label, der), config)
 }
 
 #[cfg(test)]
