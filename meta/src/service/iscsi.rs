@@ -92,3 +92,14 @@ fn list(
     targets.retain(|target| target.program.is_some());
     Ok(rpc::IscsiTargetsReply { targets, cluster_id })
 }
+
+/// Fails if `volume` is a target's helper volume, which cannot do `action`.
+pub(super) fn refuse_helper(consensus: &Consensus, volume: &str, action: &str) -> Reply<()> {
+    if !consensus.view().state.is_iscsi_helper(volume) {
+        return Ok(());
+    }
+    let message = format!(
+        "volume {volume:?} holds the reservations or secrets of an iSCSI target, and cannot {action}"
+    );
+    Err(Rejected::invalid(message).into())
+}

@@ -94,11 +94,8 @@ pub(super) async fn take(
     temporary: bool,
 ) -> Reply<rpc::ListSnapshotsReply> {
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
-    if let Some(helper) = volumes.iter().find(|name| consensus.view().state.is_iscsi_helper(name)) {
-        return Err(Rejected::invalid(format!(
-            "volume {helper:?} holds the reservations or secrets of an iSCSI target, and cannot have snapshots"
-        ))
-        .into());
+    for volume in &volumes {
+        super::iscsi::refuse_helper(consensus, volume, "have snapshots")?;
     }
     let owner = access::owner();
     let args = Begin { volumes, name, request, temporary, owner, ..Begin::default() };
@@ -231,6 +228,7 @@ async fn set_snapshot_schedule(
     let schedule = (every_ms != 0).then_some(Schedule { every_ms, keep });
     if schedule.is_some() {
         consensus.linearized().await?;
+        super::iscsi::refuse_helper(consensus, &volume, "have snapshots")?;
         let state = &consensus.view().state;
         limit::check(state, find_volume(state, &volume)?.id, None, keep.into())?;
     }

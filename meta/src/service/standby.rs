@@ -103,8 +103,9 @@ async fn list_protection(
     let now_ms = consensus.wall_ms();
     let (volumes, next) = page(state, &prefix, &after, |name, id| {
         let task = state.jobs.rows.get(&id).map(|row| &row.task);
-        let is_listed =
-            former_name(name, id).is_none() && !matches!(task, Some(Task::Import { .. }));
+        let is_listed = former_name(name, id).is_none()
+            && !matches!(task, Some(Task::Import { .. }))
+            && !state.is_iscsi_helper(name);
         is_listed.then(|| rpc::VolumeProtection {
             id: id.0,
             name: name.to_owned(),

@@ -162,6 +162,8 @@ pub(super) async fn rename_volume(
 ) -> Reply<rpc::Volume> {
     let rpc::RenameVolumeRequest { name, to, volume_id, force } = request;
     consensus.linearized().await?;
+    // Another name would bring the volume under ordinary grants and policies.
+    super::iscsi::refuse_helper(consensus, &name, "be renamed")?;
     // A CSI driver of 0.4.0 can send neither an id nor `force`, and must keep working until the upgrade is finalized.
     let can_force = volume_id != 0 || consensus.view().state.feature_level() >= RELEASE_0_5;
     let harmless = (can_force && !force)

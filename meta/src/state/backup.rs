@@ -5,11 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{
-    ids::VolumeId,
-    rpc::StandbyProblemKind,
-    tls::{Identity, Role},
-};
+use tidewater_proto::{ids::VolumeId, rpc::StandbyProblemKind, tls::grant_matches};
 
 use super::{ClusterState, rows::is_default, standby::Phase, table::tables};
 
@@ -48,7 +44,8 @@ pub(crate) struct Grantee {
 
 impl Grantee {
     pub(crate) fn may_use(&self, volume: &str) -> bool {
-        Identity::new("", Role::Program, self.volumes.clone()).may_use(volume)
+        // `apply` depends on this result, so it must not know of the prefixes that later releases have reserved.
+        self.volumes.iter().any(|grant| grant_matches(grant, volume))
     }
 }
 

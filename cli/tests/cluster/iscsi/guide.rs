@@ -169,6 +169,8 @@ fn check_helper_volumes(cluster: &Cluster, authority: &str) {
     assert_eq!(shown.expect_code(0).json()["initiators"], Value::Null, "a viewer");
 
     run(cluster, "snapshot create .iscsi/state/win1@old").expect_code(2);
+    run(cluster, "snapshot schedule set .iscsi/state/win1 --every 1h --keep 2").expect_code(2);
+    run(cluster, "volume rename .iscsi/state/win1 plain --force").expect_code(2);
     run(cluster, "policy create all --prefix san/ --prefix . --every 1h").expect_code(0);
     let policy = run(cluster, "policy show all").expect_code(0).stdout;
     assert!(policy.contains("san/win1") && !policy.contains(".iscsi/"), "{policy}");

@@ -193,9 +193,9 @@ impl Disk {
         let data_bytes = data.len() as u64;
         let operation = match command {
             Command::Query { query, limit } => {
-                let mut answer = self.answer(nexus, query)?;
-                answer.truncate(limit);
-                return Ok(Step::Done(answer.into()));
+                let answer = self.answer(nexus, query)?;
+                // A truncated answer would keep its memory, which the session's bound does not count.
+                return Ok(Step::Done(Bytes::copy_from_slice(&answer[..answer.len().min(limit)])));
             }
             // Every completed write is already durable.
             Command::TestUnitReady | Command::Synchronize => return Ok(DONE),

@@ -145,11 +145,20 @@ impl Target {
             .iter()
             .filter(is_overdue)
             .map(|task| (task.ticket.session, Ending::Overdue));
+        // A write without memory holds up the overlapping writes of all sessions.
+        let is_stuck = |task: &&Task| {
+            task.ticket.buffer_bytes.is_none()
+                && task.command.changes().is_some()
+                && now > task.arrived_at + ANSWER_MAX
+                && self.sessions[&task.ticket.session].link.unsent_bytes() > 0
+        };
+        let stuck = self.waiting.iter().filter(is_stuck);
+        let stuck: Vec<_> = stuck.map(|task| (task.ticket.session, Ending::Backlog)).collect();
         let silent = self
             .sessions
             .iter_mut()
             .filter_map(|(&id, session)| Some((id, session.tick(now).err()?)));
-        for (id, ending) in overdue.chain(silent).collect::<Vec<_>>() {
+        for (id, ending) in overdue.chain(stuck).chain(silent).collect::<Vec<_>>() {
             self.close(id, &ending);
         }
     }

@@ -64,13 +64,15 @@ pub struct Identity {
     pub reads_settings: bool,
 }
 
+/// Whether `grant`, which is a name or a prefix followed by `*`, matches `name`.
+pub fn grant_matches(grant: &str, name: &str) -> bool {
+    grant.strip_suffix('*').map_or(name == grant, |prefix| name.starts_with(prefix))
+}
+
 fn is_granted(grants: &[String], name: &str) -> bool {
-    grants.iter().any(|grant| match grant.strip_suffix('*') {
-        // A grant such as `*` must not reveal the CHAP secrets of iSCSI targets.
-        Some(prefix) if iscsi::is_reserved(name) && !iscsi::is_reserved(prefix) => false,
-        Some(prefix) => name.starts_with(prefix),
-        None => name == grant,
-    })
+    // A grant such as `*` must not reveal the CHAP secrets of iSCSI targets.
+    let may_apply = |grant: &&String| iscsi::is_reserved(grant) || !iscsi::is_reserved(name);
+    grants.iter().filter(may_apply).any(|grant| grant_matches(grant, name))
 }
 
 impl Identity {

@@ -30,7 +30,7 @@ use std::{
 
 pub use credentials::{Credentials, Expiry, Mode};
 pub use disputes::dispute_dates;
-pub use identity::{Caller, Identity, Role};
+pub use identity::{Caller, Identity, Role, grant_matches};
 pub use material::{CA_FILE, CRL_FILE, key_pair_files};
 pub use stream::{Stream, Transport};
 pub use subscription::{Subscriber, Subscription};

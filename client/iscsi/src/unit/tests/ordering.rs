@@ -342,6 +342,27 @@ fn the_window_and_the_buffers_bound_a_session_that_reads_no_responses() {
 }
 
 #[test]
+fn a_session_that_reads_no_responses_does_not_hold_up_other_writers() {
+    let mut rig = Rig::new();
+    let a = rig.open("a", "MaxRecvDataSegmentLength=262144");
+    for tag in 0..16 {
+        rig.send(a, read(tag, 0, 8192), &[]);
+    }
+    rig.finish_all();
+    rig.send(a, write(16, 0, 1), &[]);
+    for _ in 0..31 {
+        assert!(rig.is_connected(a));
+        rig.wait_ms(1000);
+        let ping = Header::new(opcode::NOP_OUT | IMMEDIATE, FINAL, NO_TAG);
+        rig.send(a, ping.with(field::TRANSFER_TAG, NO_TAG), &[]);
+    }
+    assert!(!rig.is_connected(a));
+    let b = rig.open("b", "");
+    rig.send(b, write(1, 0, 1), &[7; 512]);
+    assert_eq!(rig.jobs().len(), 1);
+}
+
+#[test]
 fn a_session_that_reads_no_answers_to_its_pings_is_closed() {
     let mut rig = Rig::new();
     let [a, b] = ["a", "b"].map(|name| rig.open(name, "MaxRecvDataSegmentLength=262144"));
