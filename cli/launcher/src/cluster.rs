@@ -214,8 +214,10 @@ impl Cluster {
             nodes: nodes.collect(),
             segment_bytes: self.spec.segment_bytes,
         };
+        let mut attempts = 0;
         // The nodes wait only a second for each other's answers. An overloaded machine can take longer, so retry.
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
+            attempts += 1;
             let sent =
                 cluster.control.call_service(request.clone(), |channel, request| async move {
                     rpc::meta_client::MetaClient::new(channel).init_cluster(request).await
@@ -224,6 +226,9 @@ impl Cluster {
                 Err(error) if error.reason == Reason::UnusableMetaNode => Err(error.message),
                 // An earlier attempt created the cluster, but its reply arrived too late.
                 Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
+                Err(error) if error.code == tidewater_client::MetaCode::Exists && attempts > 1 => {
+                    Ok(Ok(()))
+                }
                 result => Ok(result.map(drop)),
             }
         })??;
