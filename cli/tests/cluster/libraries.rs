@@ -35,34 +35,26 @@ fn the_libraries_guide_quotes_the_three_programs() {
     }
 }
 
-/// A cluster, and a directory with the guide's programs and its key file.
+/// A directory with the guide's programs.
 struct Reader {
     shell: Shell,
     directory: ScratchDir,
-    cluster: Cluster,
 }
 
 impl Reader {
-    fn start() -> Self {
-        let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
-        let cluster = Cluster::start(spec).expect("the cluster starts");
+    fn new() -> Self {
         let directory = ScratchDir::create(None).expect("a directory");
         for path in PROGRAMS.map(|path| root().join(path)) {
-            fs::copy(&path, directory.path().join(path.file_name().expect("a file")))
-                .expect("copied");
+            let copy = directory.path().join(path.file_name().expect("a file"));
+            fs::copy(&path, copy).expect("copied");
         }
         let mut shell = Shell::new(directory.path());
-        shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         shell.set("SOURCE", root().display().to_string());
         shell.set("BINARY", binary().expect("built").display().to_string());
         shell.set("KEY_FILE", directory.path().join("hello.key").display().to_string());
-        let servers = cluster.running_by_pid().into_iter();
-        let servers = servers.filter(|(_, daemon)| daemon.role() == "chunkserver");
-        let pids: Vec<_> = servers.map(|(pid, _)| pid.to_string()).collect();
-        shell.set("SERVER_PIDS", pids.join(" "));
         // Cargo points this variable at the build directory and at RocksDB, which a user's programs do not have.
         shell.set("LD_LIBRARY_PATH", directory.path().join("prefix/lib").display().to_string());
-        Self { shell, directory, cluster }
+        Self { shell, directory }
     }
 
     fn run(&self, script: &str, limit: Duration) {
@@ -75,23 +67,30 @@ impl Reader {
         assert_eq!(printed, expected, "{command}");
     }
 
-    /// Runs the guide's program on a new plain volume, on the existing one, and on an encrypted one.
-    fn check_hello(&self, command: &str) {
+    /// Starts a cluster, and runs the guide's program on a new plain volume, on the existing one, and on an encrypted one.
+    fn check_hello(&mut self, command: &str) -> Cluster {
+        let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
+        let cluster = Cluster::start(spec).expect("the cluster starts");
+        self.shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+        let servers = cluster.daemons().filter(|daemon| daemon.role() == "chunkserver");
+        let pids = servers.map(|server| cluster.pid(server).expect("running").to_string());
+        self.shell.set("SERVER_PIDS", pids.collect::<Vec<_>>().join(" "));
+
         self.assert_prints(command, CREATED);
         self.assert_prints(command, FOUND);
         self.run(&section(KEY).join("\n"), TEST_LIMIT);
         self.assert_prints(&format!("{command} \"$KEY_FILE\""), CREATED);
-        let info = self.cluster.block_on(self.cluster.control().volume("hello").info());
-        let info = info.expect("it exists");
+        let info = cluster.block_on(cluster.control().volume("hello").info()).expect("it exists");
         assert!(info.is_encrypted && info.attachments.is_empty(), "{info:?}");
+        cluster
     }
 
-    /// Runs a section's commands after `preamble`. The last one runs the program, and the others build it.
-    fn follow(&self, title: &str, preamble: &str) {
+    /// Runs `preamble` and a section's commands, except the last one, which it returns because it runs the program.
+    fn build(&self, title: &str, preamble: &str) -> String {
         let mut commands = section(title);
         let last = commands.pop().expect("a command");
         self.run(&format!("{preamble}\n{}", commands.join("\n")), BUILD_LIMIT);
-        self.check_hello(&last);
+        last
     }
 }
 
@@ -100,7 +99,7 @@ fn c_programs_run_against_the_installed_library_under_the_address_sanitizer() {
     if !have(&["cc", "pkg-config", "patchelf", "strip", "objdump"]) || reran_on_tls() {
         return;
     }
-    let mut reader = Reader::start();
+    let mut reader = Reader::new();
     reader.shell.set("PKG_CONFIG_PATH", "prefix/share/pkgconfig");
     reader.run(
         r#""$SOURCE/scripts/install-library.sh" "$BINARY" prefix
@@ -109,11 +108,13 @@ fn c_programs_run_against_the_installed_library_under_the_address_sanitizer() {
         TEST_LIMIT,
     );
     let strict = r#"cc() { command cc -g -fsanitize=address -Wall -Wextra -Werror "$@"; }"#;
-    reader.follow(C, strict);
-    let tests = r#"patchelf --print-needed hello | grep -x libtidewater.so.0
-        cc "$SOURCE/client/c/tests/api.c" -o api -pthread $(pkg-config --cflags --libs tidewater)
-        exec ./api "$(pkg-config --modversion tidewater)" "$KEY_FILE" $SERVER_PIDS"#;
-    reader.run(&format!("{strict}\n{tests}"), TEST_LIMIT);
+    let hello = reader.build(C, strict);
+    let build_tests = r#"patchelf --print-needed hello | grep -x libtidewater.so.0
+        cc "$SOURCE/client/c/tests/api.c" -o api -pthread $(pkg-config --cflags --libs tidewater)"#;
+    reader.run(&format!("{strict}\n{build_tests}"), TEST_LIMIT);
+    let _cluster = reader.check_hello(&hello);
+    let tests = r#"exec ./api "$(pkg-config --modversion tidewater)" "$KEY_FILE" $SERVER_PIDS"#;
+    reader.run(tests, TEST_LIMIT);
 }
 
 #[test]
@@ -121,14 +122,14 @@ fn the_python_package_passes_its_tests() {
     if !have(&["python3", "objdump"]) || reran_on_tls() {
         return;
     }
-    let mut reader = Reader::start();
+    let mut reader = Reader::new();
     reader.shell.set("PYTHONPATH", "packages");
     reader.run(
         r#""$SOURCE/scripts/python-package.sh" "$BINARY" packages
         "$SOURCE/scripts/check-symbols.sh" packages/tidewater/_native.abi3.so"#,
         TEST_LIMIT,
     );
-    reader.check_hello("python3 hello.py");
+    let _cluster = reader.check_hello("python3 hello.py");
     let tests =
         r#"exec python3 -W error "$SOURCE/client/python/tests/test_tidewater.py" --verbose"#;
     reader.run(tests, TEST_LIMIT);
@@ -156,7 +157,9 @@ fn the_rust_program_builds_from_a_git_url() {
     // The guide's last command expects the program in the default directory.
     let link =
         r#"trap 'mkdir -p hello/target && ln -s "$CARGO_TARGET_DIR/release" hello/target/' EXIT"#;
-    Reader::start().follow(RUST, &format!("{OUTSIDE_BUILD}\n{repository}\n{link}"));
+    let mut reader = Reader::new();
+    let hello = reader.build(RUST, &format!("{OUTSIDE_BUILD}\n{repository}\n{link}"));
+    reader.check_hello(&hello);
 }
 
 #[test]
@@ -165,8 +168,9 @@ fn the_python_program_runs_from_its_wheel_in_a_new_environment() {
     if !have(&["cargo", "python3", "objdump"]) || reran_on_tls() {
         return;
     }
-    let reader = Reader::start();
-    reader.follow(PYTHON, OUTSIDE_BUILD);
+    let mut reader = Reader::new();
+    let hello = reader.build(PYTHON, OUTSIDE_BUILD);
+    let _cluster = reader.check_hello(&hello);
     reader.run(
         r#"rm -r source
         ls wheels/tidewater-*-cp311-abi3-*.whl env/lib/python*/site-packages/tidewater/py.typed

@@ -261,18 +261,21 @@ static void a_freed_queue_leaves_its_buffers_alone(tw_volume *volume) {
     CHECK(has_block(volume, 0, 9));
 }
 
+/* On a slow machine, any write may use up the short timeout, and a write that was never sent is not applied. */
 static void a_timeout_has_an_unknown_outcome(void) {
     char block[BLOCK] = {0};
     tw_volume *volume = open_volume("c/io", (tw_open_options){.key_file = key_file, .io_timeout_ms = 500});
-    /* The first writes may time out on a slow machine, before the volume has connected. */
-    while (tw_write(volume, 0, block, BLOCK) != 0) CHECK(tw_last_error()->code == ETIMEDOUT);
-    signal_servers(SIGSTOP);
-    int result = tw_write(volume, 0, block, BLOCK);
-    signal_servers(SIGCONT);
-    CHECK(result == -ETIMEDOUT && strcmp(tw_last_error()->reason, "timed-out") == 0);
-    CHECK(tw_last_error()->outcome == TW_UNKNOWN);
-    result = tw_close(volume);
-    CHECK(result == 0 || result == -ETIMEDOUT);
+    int attempts = 0;
+    do {
+        CHECK(attempts++ < 20);
+        while (tw_write(volume, 0, block, BLOCK) != 0) CHECK(tw_last_error()->code == ETIMEDOUT);
+        signal_servers(SIGSTOP);
+        int result = tw_write(volume, 0, block, BLOCK);
+        signal_servers(SIGCONT);
+        CHECK(result == -ETIMEDOUT && strcmp(tw_last_error()->reason, "timed-out") == 0);
+    } while (tw_last_error()->outcome != TW_UNKNOWN);
+    int closed = tw_close(volume);
+    CHECK(closed == 0 || closed == -ETIMEDOUT);
 }
 
 /* Otherwise a write to a dead server's socket would kill the program, and signalfd would miss signals. */
