@@ -11,6 +11,7 @@ mod disks;
 mod environment;
 mod files;
 mod firewall;
+mod fstab;
 mod host_service;
 mod join;
 mod machine;
@@ -32,6 +33,7 @@ pub use self::{
     defaults::HostDefaults,
     disks::{AddDeviceArgs, AddedDevice, CATALOG_SHARE, NewDevice},
     environment::unit_words,
+    fstab::unmounted_above,
     host_service::{HostService, Installed, Unit},
     join::{JoinArgs, Joined, run},
     membership::find_removal,

@@ -187,20 +187,35 @@ impl Repository {
 
     /// Finds a backup by its id, or the newest backup of the volume with that name.
     pub async fn find(&self, wanted: &str) -> Result<Found, Error> {
-        self.find_for(wanted, None).await
+        match self.find_readable(wanted, None).await? {
+            (found, None) => Ok(found),
+            (Found { backup, .. }, Some(doubt)) => {
+                Err(doubt.hint(format!("name the newest readable backup by its id, {}", backup.id)))
+            }
+        }
     }
 
     /// Like [`Self::find`], for a restore into `cluster`. A name that several clusters have used stands for this cluster's volume
     /// if that has the latest snapshot.
-    pub async fn find_for(&self, wanted: &str, cluster: Option<&str>) -> Result<Found, Error> {
+    ///
+    /// Also returns an error if an unreadable manifest may be a newer backup: a manifest's name does not show its volume.
+    /// The caller must then leave the choice to the user.
+    pub async fn find_readable(
+        &self,
+        wanted: &str,
+        cluster: Option<&str>,
+    ) -> Result<(Found, Option<Error>), Error> {
         if let Some(backup) = self.backup(wanted).await? {
-            return Ok(Found { backup, others: Vec::new() });
+            return Ok((Found { backup, others: Vec::new() }, None));
         }
         let mut catalog = self.catalog().await?;
-        if let Some((_, error)) = catalog.damaged.pop() {
-            // The unreadable manifest may be the newest one.
-            return Err(error.hint("name a backup by its id, from `tidewater backup list`"));
+        let doubt = catalog.damaged.pop().map(|(_, error)| {
+            let message = format!("{error}; it may be the newest backup of {wanted:?}");
+            Error { message, ..error }
+        });
+        match catalog.resolve(wanted, cluster)? {
+            Some(found) => Ok((found, doubt)),
+            None => Err(doubt.unwrap_or_else(|| self.unknown(wanted))),
         }
-        catalog.resolve(wanted, cluster)?.ok_or_else(|| self.unknown(wanted))
     }
 }

@@ -41,7 +41,7 @@ pub async fn back_up<W: Fn(f64) -> Result<(), Error>>(
     }
     let mut destination = Destination::new(address);
     destination.learn(&known);
-    let repository = destination.open(open).await?;
+    let repository = Box::pin(destination.open(cluster, open)).await?;
     let id = destination.identify(&repository).await?;
     let watch = &start_watching();
     let record = async |backup: &Backup| {

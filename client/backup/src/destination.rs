@@ -9,9 +9,9 @@ use std::{
 
 use futures::future::LocalBoxFuture;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use tidewater_client::rpc;
+use tidewater_client::{Cluster, MetaError, Reason, rpc};
 
-use crate::{Error, ErrorKind, Repository};
+use crate::{Error, ErrorKind, Repository, records};
 
 /// Opens the repository with its current key. If the argument is true, creates a missing repository.
 pub type Opener<'a> = &'a dyn Fn(bool) -> LocalBoxFuture<'static, Result<Repository, Error>>;
@@ -91,11 +91,52 @@ impl Destination {
         !self.is_known() && (!self.has_host() || is_on_mounted_disk(&self.location))
     }
 
+    /// Whether the cluster has recorded a backup at this address for any policy or volume.
+    async fn has_other_backups(&self, cluster: &Cluster) -> Result<bool, MetaError> {
+        let address = without_parent_steps(&self.address);
+        let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
+        for policy in policies.iter().filter(|policy| records::repository_of(policy) == address) {
+            if cluster.policy_volumes(policy).await?.iter().any(|volume| !volume.backup.is_empty())
+            {
+                return Ok(true);
+            }
+        }
+        // Other volumes may be backed up by another host, to its own disk at this path.
+        if Path::new(&self.location).is_absolute() && is_on_mounted_disk(&self.location) {
+            return Ok(false);
+        }
+        let (volumes, _) = records::protection(cluster, "").await?;
+        Ok(volumes.iter().any(|volume| self.record(volume).is_some_and(|own| own.last.is_some())))
+    }
+
     /// Opens the repository for backups, and creates it if it is new.
-    pub(crate) async fn open(&self, open: Opener<'_>) -> Result<Repository, Error> {
-        let may_create = self.may_create();
+    pub(crate) async fn open(
+        &self,
+        cluster: &Cluster,
+        open: Opener<'_>,
+    ) -> Result<Repository, Error> {
+        let mut is_known = self.is_known();
+        if self.may_create() {
+            match open(false).await {
+                Err(error) if error.kind == ErrorKind::NotFound => {
+                    is_known = match Box::pin(self.has_other_backups(cluster)).await {
+                        // The certificate may not list them, or the leader's release has no policies.
+                        Err(error)
+                            if matches!(error.reason, Reason::Denied | Reason::UnknownMethod) =>
+                        {
+                            false
+                        }
+                        result => result?,
+                    };
+                }
+                // Creation also completes a repository that lacks only its marker.
+                Err(error) if error.kind == ErrorKind::Damaged => {}
+                result => return result,
+            }
+        }
+        let may_create = self.may_create() && !is_known;
         open(may_create).await.map_err(|error| match error.kind {
-            ErrorKind::NotFound if self.is_known() => self.vanished(),
+            ErrorKind::NotFound if is_known => self.vanished(),
             ErrorKind::NotFound if !may_create => error
                 .hint("another host has a repository at this path; mount a disk here, or choose another path"),
             _ => error,

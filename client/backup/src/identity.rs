@@ -11,14 +11,22 @@ use crate::{
 
 const IDS: &str = "ids";
 
+pub(crate) fn id_path(id: &str) -> String {
+    format!("{IDS}/{id}")
+}
+
 impl Repository {
+    pub(crate) async fn ids(&self) -> Result<Vec<String>, Error> {
+        let files = self.store.list(IDS).await?;
+        let files = files.iter().filter(|file| Directory::temporary_for(&file.path).is_none());
+        let ids = files.map(|file| file_name(&file.path).to_owned());
+        Ok(ids.filter(|id| is_id(id)).collect())
+    }
+
     /// Returns the repository's id, which it first creates if necessary, or `None` if this is another repository than
     /// the `known` one. Each pair has an id that the repository had, and a backup that was stored in it then.
     pub async fn identify(&self, known: &[(String, String)]) -> Result<Option<String>, Error> {
-        let files = self.store.list(IDS).await?;
-        let files = files.iter().filter(|file| Directory::temporary_for(&file.path).is_none());
-        let mut ids: Vec<_> = files.map(|file| file_name(&file.path).to_owned()).collect();
-        ids.retain(|id| is_id(id));
+        let mut ids = self.ids().await?;
         for (id, backup) in known {
             if ids.contains(id) {
                 continue;
@@ -29,10 +37,12 @@ impl Repository {
             }
             ids.push(self.add_id(id.clone()).await?);
         }
-        match ids.into_iter().min() {
-            None => self.add_id(format!("{:032x}", rand::random::<u128>())).await.map(Some),
-            found => Ok(found),
-        }
+        let id = match ids.into_iter().min() {
+            Some(id) => id,
+            None => self.add_id(format!("{:032x}", rand::random::<u128>())).await?,
+        };
+        self.store.expected.id.get_or_init(|| id.clone());
+        Ok(Some(id))
     }
 
     /// Whether the repository contains backup `id`. This checks only that its manifest exists.
@@ -41,7 +51,7 @@ impl Repository {
     }
 
     async fn add_id(&self, id: String) -> Result<String, Error> {
-        self.store.put(&format!("{IDS}/{id}"), Vec::new()).await.map(|()| id)
+        self.store.put(&id_path(&id), Vec::new()).await.map(|()| id)
     }
 }
 

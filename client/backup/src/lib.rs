@@ -55,7 +55,7 @@ pub use policy::PolicyRetention;
 pub use prune::{Pruned, prune};
 pub use read::{Damage, Verified, restore, restore_stored, verify};
 pub use reader::{Reader, Ticket};
-pub use repository::{Repository, is_repository_entry};
+pub use repository::{Repository, is_repository_entry, removal_hint};
 pub use retention::Retention;
 pub use scrub::{Integrity, report_integrity};
 pub use volume_set::{Opened, VolumeSet};

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Error, ErrorKind, Secret,
-    store::{Bucket, BucketConfig, Directory, Store},
+    store::{Backend, Bucket, BucketConfig, Directory, Store},
 };
 
 /// Where a repository is.
@@ -94,14 +94,16 @@ impl Location {
 
     pub(crate) fn connect(&self, create: bool) -> Result<Store, Error> {
         if let Some(path) = self.repo.strip_prefix("s3://") {
-            return Ok(Store::Bucket(Box::new(Bucket::connect(&self.bucket(path)?)?)));
+            let bucket = Box::new(Bucket::connect(&self.bucket(path)?)?);
+            return Ok(Store::new(&self.repo, Backend::Bucket(bucket)));
         }
         let path = self.repo.strip_prefix("file://").unwrap_or(&self.repo);
         if path.contains("://") || path.starts_with("s3:") || path.is_empty() {
             return Err(invalid(format!("unsupported repository {:?}", self.repo))
                 .hint("use a directory or s3://BUCKET/PREFIX"));
         }
-        Directory::open(Path::new(path), create).map(Store::Directory)
+        let directory = Directory::open(Path::new(path), create)?;
+        Ok(Store::new(&self.repo, Backend::Directory(directory)))
     }
 
     /// The value of the first of `names` that is set.

@@ -36,6 +36,11 @@ impl Marker {
     }
 }
 
+/// Whether the `stored` marker selects the master key `id`, or no encryption for `None`.
+pub(crate) fn names(stored: &[u8], id: Option<&str>) -> bool {
+    serde_json::from_slice::<Marker>(stored).is_ok_and(|marker| marker.id.as_deref() == id)
+}
+
 /// A process that opens a repository.
 pub(crate) struct Opener<'a> {
     pub(crate) store: &'a Store,

@@ -178,7 +178,9 @@ pub async fn prune(
 /// Nothing is garbage for certain while the references of a remaining backup are unknown.
 fn check_readable(catalog: &mut Catalog, removed: &BTreeSet<String>) -> Result<(), Error> {
     let remaining = catalog.damaged.iter().position(|(id, _)| !removed.contains(id));
-    remaining.map_or(Ok(()), |position| Err(catalog.damaged.swap_remove(position).1))
+    let Some(position) = remaining else { return Ok(()) };
+    let hint = crate::removal_hint(catalog.damaged.iter().map(|(id, _)| id));
+    Err(catalog.damaged.swap_remove(position).1.hint(hint))
 }
 
 /// Adds every object that `backups` need to `live`. Fails at a damaged index, and with a lock marks it for repair.

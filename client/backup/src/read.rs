@@ -104,6 +104,13 @@ pub struct Damage {
     pub backups: Vec<String>,
 }
 
+impl Damage {
+    /// Whether the file is a backup's manifest, which no later backup rewrites.
+    pub fn is_manifest(&self) -> bool {
+        self.backups.iter().any(|id| self.object == manifest_path(id))
+    }
+}
+
 /// Separates damage, which a verification reports, from errors that end it.
 fn finding<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
     match result {

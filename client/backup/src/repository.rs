@@ -94,6 +94,16 @@ pub(crate) fn damaged(path: &str, problem: &str) -> Error {
         .hint("`tidewater backup verify` lists the affected backups")
 }
 
+/// The remedy for unreadable manifests. It names them all, because a prune fails while one remains.
+pub fn removal_hint<'a>(ids: impl IntoIterator<Item = &'a String>) -> String {
+    let options: Vec<_> = ids.into_iter().map(|id| format!("--backup {id}")).collect();
+    format!(
+        "no backup repairs an unreadable manifest; copy the file back from a copy of the repository, or run \
+         `tidewater backup prune {}` on this repository, and then create a new backup",
+        options.join(" ")
+    )
+}
+
 pub(crate) fn not_authentic(path: &str) -> Error {
     damaged(path, "not authentic: it was changed, or replaced by another file")
 }
@@ -106,11 +116,25 @@ impl Repository {
         let opener = Opener { store: &store, name: &name, secret: location.secret.as_ref() };
         let unlocked = Box::pin(opener.open(create)).await?;
         let cipher = unlocked.as_ref().map(|own| Cipher::new(own.master())).unwrap_or_default();
-        Ok(Self { store, name, cipher, unlocked })
+        let master_id = unlocked.as_ref().map(|own| own.slot.master_id.clone());
+        store.expected.master_id.get_or_init(|| master_id);
+        let repository = Self { store, name, cipher, unlocked };
+        // A reader may lack the permission to list the ids.
+        if repository.store.directory().is_some()
+            && let Some(id) = Box::pin(repository.ids()).await.unwrap_or_default().pop()
+        {
+            repository.store.expected.id.get_or_init(|| id);
+        }
+        Ok(repository)
     }
 
     /// Writes a file other than an object, encrypted if the repository is.
     pub(crate) async fn put_record(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
+        // A directory checks each write itself. In a bucket, the records suffice: objects count only once a manifest
+        // lists them, and a replaced bucket lacks the writer's lock.
+        if self.store.directory().is_none() {
+            self.store.check_identity().await?;
+        }
         self.store.put(path, self.cipher.seal(path, content)).await
     }
 

@@ -21,6 +21,7 @@ use super::{
     format, mounts,
     record::{FileSystem, Record},
 };
+use crate::fstab;
 use crate::{
     checks,
     files::{self, Account},
@@ -80,15 +81,6 @@ fn check_not_a_volume(device: &BlockDevice, name: &Path) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The mount points above `directory`, other than the root, in a file with the format of /etc/fstab.
-fn mount_points_above(directory: &Path, file: &str) -> Vec<PathBuf> {
-    let text = fs::read_to_string(file).unwrap_or_default();
-    let entries = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let fields = entries.filter_map(|line| line.split_whitespace().nth(1));
-    let points = fields.map(|field| PathBuf::from(field.replace(r"\040", " ")));
-    points.filter(|point| directory.starts_with(point) && point != Path::new("/")).collect()
-}
-
 impl Disk {
     fn of_device(argument: &DiskArg, record: &Record) -> Result<Self, Failure> {
         let name = &argument.path;
@@ -145,14 +137,12 @@ impl Disk {
             return Err(unusable(std::io::ErrorKind::NotADirectory.into()));
         }
         let directory = parent.join(DIRECTORY);
-        let mounted = mount_points_above(&directory, "/proc/self/mounts");
-        let listed = mount_points_above(&directory, "/etc/fstab");
-        if let Some(point) = listed.iter().find(|point| !mounted.contains(point)) {
+        if let Some(point) = fstab::unmounted_above(&directory) {
             let reason = format!("/etc/fstab lists {}, but it is not mounted", point.display());
             return Err(refused(Code::Usage, name, &reason).hint("mount the disk"));
         }
         let number = directory.metadata().map_or(found.dev(), |own| own.dev());
-        if !directory.exists() && mounted.is_empty() {
+        if !directory.exists() && fstab::mounted_above(&directory).is_empty() {
             return Err(refused(Code::Usage, name, "no disk is mounted there").hint(format!(
                 "mount the disk, or name its block device; to use the root file system, first run `mkdir {}`",
                 quoted(&directory.to_string_lossy())

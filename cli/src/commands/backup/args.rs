@@ -120,7 +120,10 @@ impl Location {
                 rustix::io::write(std::io::stderr(), notice.as_bytes()).ok();
             }
         });
-        match (Repository::open(&location, create && empty.is_none()).await, empty) {
+        let may_create = create && empty.is_none();
+        let mounted = if may_create { self.check_mounted() } else { Ok(()) };
+        match (Repository::open(&location, may_create && mounted.is_ok()).await, empty) {
+            (Err(error), None) if error.kind == ErrorKind::NotFound => mounted.and(Err(error)),
             (Err(error), Some(variable)) if error.kind == ErrorKind::NotFound => {
                 let message = format!(
                     "{error}, and {variable} is set, but empty; name a file, or unset the variable for an \
@@ -130,6 +133,21 @@ impl Location {
             }
             (opened, _) => opened,
         }
+    }
+
+    /// Fails if a new repository would be on the file system below an unmounted disk.
+    pub(crate) fn check_mounted(&self) -> Result<(), Error> {
+        let address = self.address()?;
+        let Some(point) = tidewater_join::unmounted_above(std::path::Path::new(&address)) else {
+            return Ok(());
+        };
+        let message = format!(
+            "cannot create repository {address}: /etc/fstab lists {}, but it is not mounted",
+            point.display()
+        );
+        let mut error = Error::new(ErrorKind::NotFound, message);
+        error.hint = Some("mount the disk, or remove its line from /etc/fstab".to_owned());
+        Err(error)
     }
 
     /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error.

@@ -150,7 +150,11 @@ async fn verify(
     }
     let Some(first) = verified.damaged.first() else { return Ok(()) };
     let message = format!("damaged objects: {}; {}", verified.damaged.len(), first.problem);
-    let hint = if first.backups.is_empty() {
+    let manifests = verified.damaged.iter().filter(|damage| damage.is_manifest());
+    let removal = backup::removal_hint(manifests.flat_map(|damage| &damage.backups));
+    let hint = if first.is_manifest() {
+        removal.as_str()
+    } else if first.backups.is_empty() {
         "remove the key with `tidewater backup key remove`, and add it again"
     } else if let Some(cause) = &verified.marking_failure {
         eprintln!("warning: cannot mark the damage, so later backups can inherit it: {cause}");

@@ -106,8 +106,13 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let repository = args.location.open(false).await?;
     let cluster = &context.cluster;
     let cluster_id = backup::records::cluster_id(cluster).await?;
-    let backup::Found { backup, others, .. } =
-        repository.find_for(wanted, Some(&cluster_id)).await?;
+    let (backup::Found { backup, others, .. }, doubt) =
+        repository.find_readable(wanted, Some(&cluster_id)).await?;
+    if let Some(doubt) = doubt {
+        let command = command_with_id(wanted, &backup.id);
+        return Err(Failure::from(doubt)
+            .hint(format!("to restore the newest readable backup, run `{command}`")));
+    }
     for other in others {
         eprintln!("note: restoring {backup}, not {other}, which has had the same name");
     }
@@ -264,4 +269,19 @@ async fn restore_together(
         eprintln!("warning: volume {volume} is restored, but not all of its group got their names");
     }
     Err(failure)
+}
+
+/// This process's command line, with `id` in the place of the volume name `wanted`.
+fn command_with_id(wanted: &str, id: &str) -> String {
+    const PATH_OPTIONS: [&str; 3] = ["--repo", "--key-file", "--passphrase-file"];
+    let mut words: Vec<_> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let verb = words.iter().position(|word| word == "restore").unwrap_or_default();
+    let is_name =
+        |&at: &usize| words[at] == wanted && !PATH_OPTIONS.contains(&words[at - 1].as_str());
+    if let Some(at) = (verb + 1..words.len()).find(is_name) {
+        id.clone_into(&mut words[at]);
+    }
+    let words: Vec<_> = words.iter().map(|word| tidewater_proto::shell::quoted(word)).collect();
+    format!("tidewater {}", words.join(" "))
 }

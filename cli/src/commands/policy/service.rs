@@ -193,7 +193,9 @@ async fn configure(
 ) -> Result<(), Failure> {
     let config = HostService::config_directory()?;
     let exists = match location.open_promptly().await {
-        Err(error) if error.kind == ErrorKind::NotFound => false,
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            location.check_mounted().map(|()| false)?
+        }
         opened => opened.map(|_| true)?,
     };
     let mut variables = vec![(REPOSITORY, location.repo.clone())];

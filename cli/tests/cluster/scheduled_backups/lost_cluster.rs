@@ -23,6 +23,9 @@ const SETTINGS: &str = r#"
     printf '%s\n' 'name = "pg"' 'volumes = ["pg/data", "pg/wal"]' 'tcp = ["sql"]' \
         'redirector = "--tcp sql=127.0.0.1:1"' >pg.toml
     tidewater program apply pg.toml
+    printf '%s\n' 'name = "stray"' 'volumes = ["unsaved"]' 'tcp = ["sql"]' \
+        'redirector = "--tcp sql=127.0.0.1:2"' >stray.toml
+    tidewater program apply stray.toml
     tidewater policy create standard --prefix pg/ --prefix web/ --every 300d --repo $TIDEWATER_BACKUP_REPO --no-service
     tidewater volume set web/a --weight 200 --label team=web
     tidewater volume set unsaved --weight 300
@@ -134,6 +137,9 @@ fn lost_cluster_returns_with_its_settings_and_without_its_deleted_volumes() {
     assert!(detail(&plan, "planned volume pg/data").contains("lacks its group"));
     assert!(detail(&plan, "skipped volume unsaved").contains("no backup"));
     assert!(detail(&plan, "skipped volume-limits unsaved").contains("not restored"));
+    assert!(detail(&plan, "skipped program stray").contains("not restored"));
+    assert!(detail(&plan, "manual program pg").contains("program install pg"));
+    assert!(!format!("{plan:?}").contains("program install stray"), "{plan:#?}");
     assert_eq!(
         detail(&plan, "manual certificate app"),
         "tidewater cert issue app --role program --volume 'web/*' --out DIR"

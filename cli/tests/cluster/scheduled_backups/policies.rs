@@ -110,11 +110,57 @@ fn policy_stops_at_a_vanished_or_replaced_repository() {
     site.shell.run("rm -r $TIDEWATER_BACKUP_REPO");
     let _schedule = site.schedule("--policies --prune-every 1s");
     site.await_logged("has vanished", 1);
-    site.shell.run("test ! -e $TIDEWATER_BACKUP_REPO; tidewater backup create other");
+    site.shell
+        .run("tidewater backup create other 2>&1 | tee error || true; grep 'has vanished' error");
+    site.shell.run(
+        "test ! -e $TIDEWATER_BACKUP_REPO; tidewater backup create other --repo new; mv new $TIDEWATER_BACKUP_REPO",
+    );
     site.await_logged("has been replaced", 1);
     site.await_finding("POLICY_BACKUP_OVERDUE.* failed: .*has been replaced");
     assert!(site.backups("a").is_empty());
 
     site.shell.run("tidewater backup forget");
     site.wait("a new backup", || !site.backups("a").is_empty());
+}
+
+#[test]
+fn service_uses_the_key_of_the_repository_that_is_at_the_location_now() {
+    let shared = tempfile::tempdir().expect("a directory");
+    let site = Site::start(shared.path(), &["a", "other"]);
+    site.shell.run("tidewater backup create other; tidewater backup create other --repo second");
+    // The long interval makes the service keep its repository open for a minute.
+    let _schedule = site.schedule("--policies --every 1h --prefix none/");
+    site.await_logged("started the schedule", 1);
+    site.shell.run("mv $TIDEWATER_BACKUP_REPO first; mv second $TIDEWATER_BACKUP_REPO");
+    create_policy(&site, "p --volume a --every 2s --keep-last 2");
+    site.await_logged("created a backup", 1);
+    site.shell.run("tidewater backup restore a copy");
+    assert_eq!(site.first_byte("copy"), Some(1));
+}
+
+#[test]
+fn errors_give_working_remedies_for_unreadable_manifests_and_an_unmounted_disk() {
+    let shared = tempfile::tempdir().expect("a directory");
+    let site = Site::start(shared.path(), &["a", "other"]);
+    let shell = &site.shell;
+    shell.run("tidewater backup create other; tidewater backup create other");
+    shell.run("for f in $TIDEWATER_BACKUP_REPO/backups/*.json; do echo x >$f; done");
+    shell.run("tidewater backup create a");
+    let follow_hint = |command: &str| {
+        assert_eq!(shell.code_of(&format!("tidewater backup {command} 2>error")), Some(6));
+        shell.run(
+            r#"hint=$(grep -o 'run `[^`]*' error | cut -c6-); test -n "$hint"; eval "$hint --yes""#,
+        );
+    };
+    follow_hint("restore a copy");
+    assert_eq!(site.first_byte("copy"), Some(1));
+    follow_hint("verify");
+    shell.run("tidewater backup verify; tidewater backup prune --keep-last 1 --yes");
+
+    if shell.code_of("unshare -rm mount --bind /etc/fstab /etc/fstab") == Some(0) {
+        shell.run(r#"mkdir disk; echo "LABEL=x $(pwd -P)/disk xfs nofail" >fstab"#);
+        let create = "mount --bind fstab /etc/fstab && tidewater backup create a --repo disk/repo";
+        assert_eq!(shell.code_of(&format!("unshare -rm sh -c '{create}' 2>error")), Some(3));
+        shell.run("grep 'is not mounted' error; test ! -e disk/repo");
+    }
 }

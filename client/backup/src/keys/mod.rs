@@ -79,6 +79,7 @@ impl Repository {
             return Err(Error::new(ErrorKind::Conflict, message));
         }
         let slot = unlocked.new_slot(&secret.0, label).await;
+        self.store.check_identity().await?;
         write_slot(&slot, &self.store).await?;
         Ok(unlocked.describe(&slot.id, Some(&slot)))
     }

@@ -248,7 +248,9 @@ impl<'a> Lock<'a> {
         let write = async |number: u32| {
             self.intent.set((number, true));
             let content = paths.join("\n").into_bytes();
-            self.repository.put_record(&intent_path(&self.path, number), content).await
+            // The check of the lock that follows also detects a replaced repository, which saves a request per batch.
+            let path = intent_path(&self.path, number);
+            self.repository.store.put(&path, self.repository.cipher.seal(&path, content)).await
         };
         match write(number).await {
             // Some servers forbid overwriting a retained object.

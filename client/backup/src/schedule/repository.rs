@@ -20,7 +20,7 @@ impl Schedule<'_> {
     /// Opens the repository for writing, and returns it with its id. Fails if it has vanished or been replaced.
     pub(super) async fn own_repository(&self) -> Result<(Rc<Repository>, String), Error> {
         let mut destination = self.destination.borrow().clone();
-        let repository = self.cached(destination.open(self.open)).await?;
+        let repository = self.cached(destination.open(self.cluster, self.open)).await?;
         match destination.identify(&repository).await {
             Ok(id) => {
                 self.destination.borrow_mut().address = destination.address;
@@ -47,7 +47,8 @@ impl Schedule<'_> {
         self.cache.0.lock().await.take();
     }
 
-    /// Opens the repository once per period, which notices changed keys without deriving one for each volume.
+    /// Opens the repository once per period, which notices changed keys without deriving one for each volume. Opens it
+    /// sooner if the location has another repository, which has another master key.
     pub(super) async fn cached(
         &self,
         open: impl Future<Output = Result<Repository, Error>>,
@@ -55,6 +56,7 @@ impl Schedule<'_> {
         let mut opened = self.cache.0.lock().await;
         if let Some((at, repository)) = &*opened
             && at.elapsed() < self.pace.period()
+            && repository.store.check_identity().await.is_ok()
         {
             return Ok(Rc::clone(repository));
         }

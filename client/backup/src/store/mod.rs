@@ -2,11 +2,13 @@
 
 mod bucket;
 mod directory;
+mod expected;
 mod signature;
 mod transport;
 
 use bytes::Bytes;
 
+use self::expected::Expected;
 pub(crate) use self::{
     bucket::{Bucket, BucketConfig},
     directory::Directory,
@@ -30,32 +32,58 @@ pub(crate) fn file_name(path: &str) -> &str {
 }
 
 #[derive(Debug)]
-pub(crate) enum Store {
+pub(crate) enum Backend {
     Directory(Directory),
     Bucket(Box<Bucket>),
 }
 
+#[derive(Debug)]
+pub(crate) struct Store {
+    backend: Backend,
+    /// The repository that this store may change.
+    pub(crate) expected: Expected,
+}
+
 impl Store {
+    pub(crate) fn new(name: &str, backend: Backend) -> Self {
+        Self { backend, expected: Expected::new(name) }
+    }
+
+    /// Fails if the repository has vanished or been replaced since it was opened.
+    pub(crate) async fn check_identity(&self) -> Result<(), Error> {
+        Box::pin(self.expected.check(self)).await
+    }
+
+    /// Checks before and after each change of a directory, because a disk can be unmounted and mounted again within
+    /// one backup.
+    async fn guarded(&self, change: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+        self.check_identity().await?;
+        change.await?;
+        self.check_identity().await
+    }
+
     /// Reads a file. A file longer than `bytes_max` is truncated to that length, and so fails its caller's checks.
     pub(crate) async fn get(&self, path: &str, bytes_max: u64) -> Result<Option<Bytes>, Error> {
-        match self {
-            Self::Directory(directory) => directory.get(path, bytes_max).await,
-            Self::Bucket(bucket) => bucket.get(path, bytes_max).await,
+        match &self.backend {
+            Backend::Directory(directory) => directory.get(path, bytes_max).await,
+            Backend::Bucket(bucket) => bucket.get(path, bytes_max).await,
         }
     }
 
     pub(crate) async fn exists(&self, path: &str) -> Result<bool, Error> {
-        match self {
-            Self::Directory(directory) => directory.exists(path).await,
-            Self::Bucket(bucket) => bucket.exists(path).await,
+        match &self.backend {
+            Backend::Directory(directory) => directory.exists(path).await,
+            Backend::Bucket(bucket) => bucket.exists(path).await,
         }
     }
 
     /// Writes a file atomically and durably.
     pub(crate) async fn put(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
-        match self {
-            Self::Directory(directory) => directory.put(path, content).await,
-            Self::Bucket(bucket) => bucket.put(path, content).await,
+        match &self.backend {
+            Backend::Directory(directory) => {
+                Box::pin(self.guarded(directory.put(path, content))).await
+            }
+            Backend::Bucket(bucket) => bucket.put(path, content).await,
         }
     }
 
@@ -63,9 +91,11 @@ impl Store {
     /// when the call returns, even after an error.
     pub(crate) async fn delete(&self, paths: &[String]) -> Result<Vec<String>, Error> {
         assert!(paths.len() <= BATCH_MAX);
-        match self {
-            Self::Directory(directory) => directory.delete(paths).await.map(|()| Vec::new()),
-            Self::Bucket(bucket) => bucket.delete(paths).await,
+        match &self.backend {
+            Backend::Directory(directory) => {
+                Box::pin(self.guarded(directory.delete(paths))).await.map(|()| Vec::new())
+            }
+            Backend::Bucket(bucket) => bucket.delete(paths).await,
         }
     }
 
@@ -75,9 +105,9 @@ impl Store {
         directory: &str,
         visit: impl FnMut(Vec<Entry>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        match self {
-            Self::Directory(root) => root.scan(directory, visit).await,
-            Self::Bucket(bucket) => bucket.scan(directory, visit).await,
+        match &self.backend {
+            Backend::Directory(root) => root.scan(directory, visit).await,
+            Backend::Bucket(bucket) => bucket.scan(directory, visit).await,
         }
     }
 
@@ -98,24 +128,24 @@ impl Store {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Error> {
-        match self {
-            Self::Directory(root) => root.list_after(directory, name, limit).await,
-            Self::Bucket(bucket) => bucket.list_after(directory, name, limit).await,
+        match &self.backend {
+            Backend::Directory(root) => root.list_after(directory, name, limit).await,
+            Backend::Bucket(bucket) => bucket.list_after(directory, name, limit).await,
         }
     }
 
     pub(crate) fn directory(&self) -> Option<&Directory> {
-        match self {
-            Self::Directory(directory) => Some(directory),
-            Self::Bucket(_) => None,
+        match &self.backend {
+            Backend::Directory(directory) => Some(directory),
+            Backend::Bucket(_) => None,
         }
     }
 
     /// The number of writes and deletions so far that got no answer, and so may still take effect.
     pub(crate) fn unanswered(&self) -> u64 {
-        match self {
-            Self::Directory(_) => 0,
-            Self::Bucket(bucket) => bucket.unanswered(),
+        match &self.backend {
+            Backend::Directory(_) => 0,
+            Backend::Bucket(bucket) => bucket.unanswered(),
         }
     }
 }

@@ -13,6 +13,7 @@ mod scrub;
 mod settings;
 mod standby;
 mod suspects;
+mod swaps;
 
 use std::{cell::Cell, collections::BTreeMap, fs, path::PathBuf};
 

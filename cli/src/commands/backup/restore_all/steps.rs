@@ -147,7 +147,15 @@ impl Steps {
     pub(super) fn rows(&self) -> Vec<Row> {
         let volumes = self.volumes().map(|step| &step.row).chain(&self.omitted);
         let settings = self.settings.iter().map(|step| &step.row);
-        volumes.chain(settings).chain(&self.manual).cloned().collect()
+        let is_lost = |row: &Row| {
+            self.settings.iter().any(|step| {
+                (&step.setting.kind, &step.setting.name) == (&row.kind, &row.name)
+                    && matches!(step.row.state, State::Skipped | State::Failed)
+            })
+        };
+        // A program that is not restored cannot be installed.
+        let manual = self.manual.iter().filter(|row| !is_lost(row));
+        volumes.chain(settings).chain(manual).cloned().collect()
     }
 
     pub(super) fn has(&self, state: State) -> bool {

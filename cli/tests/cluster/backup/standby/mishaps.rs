@@ -146,7 +146,7 @@ fn a_schedule_serves_a_copied_repository_and_stops_at_a_vanished_or_replaced_one
     a.assert_refuses(&format!("backup create {VOLUME} --repo far/repo"), 3, "backup forget");
     assert!(far.stop().success());
     a.shell.run(&format!(
-        "test ! -e far/repo/repository.json; tidewater backup create {LOG} --repo far/repo"
+        "test ! -e far/repo/repository.json; rm -rf far/repo; tidewater backup create {LOG} --repo far/new; mv -T far/new far/repo"
     ));
     assert_eq!(a.shell.code_of(&schedule("far", "3s")), Some(4));
 
