@@ -161,7 +161,7 @@ UNIT
   await has_standby linux
   boot linux -drive file=system,format=raw,if=none,id=system,cache=unsafe -device nvme,drive=system,serial=system \
     -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
-    -kernel root/boot/vmlinuz-* -append 'console=ttyS0 quiet panic=-1 root=/dev/nvme0n1 rw rootwait net.ifnames=0 tidewater.iscsi'
+    -kernel root/boot/vmlinuz-* -append 'console=ttyS0 quiet panic=-1 no_timer_check root=/dev/nvme0n1 rw rootwait net.ifnames=0 tidewater.iscsi'
 }
 
 run_ipxe() {
