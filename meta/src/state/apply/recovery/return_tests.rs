@@ -388,7 +388,7 @@ fn a_restore_keeps_the_survivor_out_whatever_the_backup_knows() {
     // The backup predates the recovery.
     let mut unaware = Set::healthy();
     unaware.restore([(3, 3), (3, 3), (2, 2)]);
-    for set in [before, after, unaware] {
+    for set in [&before, &after, &unaware] {
         assert_eq!(ids(&set.record().members), [FIRST, SECOND]);
         assert!(set.record().recovery.is_discarded(SURVIVOR));
     }
