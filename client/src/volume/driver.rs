@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::request::{Command, IoResult, QueuedIo, Task, changed_range};
+use super::request::{Command, IoResult, QueuedIo, Task};
 use crate::{
     device::{Io, LocalBlockDevice as _},
     error::{BlockError, Kind},
@@ -118,10 +118,11 @@ impl AbandonedWrites {
         }
     }
 
-    /// Returns the writes for which `io` must wait.
+    /// Returns the writes for which `io` must wait. A read waits too, because its data may be written back.
     fn before(&mut self, io: &Io) -> Vec<Finished> {
         self.0.retain(|(_, finished)| finished.peek().is_none());
-        let own = changed_range(io);
+        let (offset, len) = io.range().unwrap_or_default();
+        let own = offset..offset.saturating_add(len);
         let overlapping = self.0.iter().filter(|(of, _)| of.start < own.end && own.start < of.end);
         overlapping.map(|(_, finished)| finished.clone()).collect()
     }

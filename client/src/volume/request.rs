@@ -68,7 +68,7 @@ impl Since {
 }
 
 /// The bytes that `io` changes, or an empty range.
-pub(super) fn changed_range(io: &Io) -> Range<u64> {
+fn changed_range(io: &Io) -> Range<u64> {
     let (offset, len) = io.range().filter(|_| io.changes_data()).unwrap_or_default();
     offset..offset.saturating_add(len)
 }

@@ -256,6 +256,25 @@ async fn a_write_waits_for_an_abandoned_write_that_it_overlaps() {
 }
 
 #[tokio::test]
+async fn an_unaligned_write_keeps_the_rest_of_an_abandoned_write() {
+    with_fake(|fake| async move {
+        let volume = fake.open(open()).await;
+        volume.write_at(0, vec![1; 1024]).await.expect("placed");
+        fake.world().faults = vec![Fault::Ignore];
+        let io = Io::Write { offset: 0, data: vec![2; 1024].into(), fua: false };
+        let abandoned = volume.try_submit(io).expect("room");
+        while !fake.world().faults.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        drop(abandoned);
+        volume.write_from(600, &[3]).await.expect("written");
+        volume.close().await.expect("drained and detached");
+        assert_eq!(fake.world().segments[&0].data[599..602], [2, 3, 2]);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn submit_now_runs_operations_beyond_the_queue_depth_without_being_polled() {
     with_fake(|fake| async move {
         let volume = fake.open(open().queue_depth(2)).await;

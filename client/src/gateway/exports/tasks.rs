@@ -101,6 +101,8 @@ impl Tasks<'_> {
         if let Some(io_timeout) = settings.config.io_timeout {
             open = open.io_timeout(io_timeout);
         }
+        // The export's `take-over` setting alone decides.
+        open.conflicts.take_over_exited = false;
         open.io.threads = settings.volume_threads;
         open.io.copy_guard = CopyGuard::BothSides;
         open = settings.key_directory.iter().fold(open, Open::key_directory);
