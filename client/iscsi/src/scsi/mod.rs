@@ -30,7 +30,7 @@ pub(crate) const BLOCK_BYTES: u64 = tidewater_proto::geometry::SECTOR_BYTES;
 /// The most that one command reads or writes.
 pub(crate) const TRANSFER_BYTES_MAX: u64 = 4 << 20;
 /// The most that one command fills, or verifies without comparing.
-const FILL_BYTES_MAX: u64 = 32 << 20;
+const FILL_BYTES_MAX: u64 = 16 << 20;
 /// The most that one UNMAP frees.
 const UNMAP_BYTES_MAX: u64 = 512 << 20;
 const UNMAP_EXTENTS_MAX: usize = 16;
