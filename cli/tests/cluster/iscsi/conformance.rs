@@ -109,8 +109,9 @@ fn the_conformance_suite_passes_without_skipping_a_supported_command() {
     let Some((stage, _)) = start(&["a"], &[]) else { return };
     let path = url(&stage, "a");
     // The suite answers no NOP on a path that it is not using, so only the tests that need two paths get them.
-    let mut tests = run_suites(SUITES, &[&path]);
-    tests.extend(run_suites("MultipathIO", &[&path, &path]));
+    // They run first, because one of them expects zeroes in a block that it has not cleared.
+    let mut tests = run_suites("MultipathIO", &[&path, &path]);
+    tests.extend(run_suites(SUITES, &[&path]));
     for (name, log) in &tests {
         let assertions: Vec<_> = log.lines().filter(|line| line.contains(".c:")).collect();
         let is_excused = DEFECTIVE.iter().any(|(defective, assertion)| {

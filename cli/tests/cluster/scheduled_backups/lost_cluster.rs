@@ -207,7 +207,7 @@ fn settings_in_a_remote_bucket_follow_changes_and_restore_the_cluster() {
     old.shell.run(
         "head -c 32 /dev/urandom | base64 >volume.key
          tidewater volume create web/secret --size 1MiB --replicas 1 --key-file volume.key
-         tidewater volume migrate web/a --to s1
+         tidewater volume migrate web/a --to s1 --probation 0s --wait --timeout 1m
          tidewater policy create web --prefix web/ --every 300d --repo $TIDEWATER_BACKUP_REPO --no-service",
     );
     let service = old.schedule("--policies");
