@@ -127,7 +127,9 @@ test-only: deps-test
 # The tests with the longest runs, whose subjects shorter tests also cover. Only `make jepsen` runs them, so that CI stays short.
 long_runs = test(chosen_seeds_) | test(migrations_and_rollbacks_under_faults) | test(survives_twenty_kills) | test(the_tiering_demo_promotes) \
   | test(a_server_with_slow_reads) | test(a_server_that_writes_ten_times) | test(a_slow_server_has_no_primaries) \
-  | test(files_on_ext4_that_were_synced) | test(stuck_requests_are_reported_while_links_fail)
+  | test(files_on_ext4_that_were_synced) | test(stuck_requests_are_reported_while_links_fail) \
+  | test(coded_and_thawed_under_faults) | test(a_server_whose_disk_writes_hang) | test(a_second_site_that_reports_success) \
+  | test(any_machine_may_fail_and_a_host)
 
 test-system: deps-system
 	$(rocksdb)
