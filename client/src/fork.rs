@@ -11,7 +11,7 @@ use std::{
 };
 
 static IS_FORKED: AtomicBool = AtomicBool::new(false);
-/// See [`keep_in_parent`]. Negative if there is no such descriptor.
+/// The descriptor registered with [`keep_in_parent`], which a forked child must not keep, or -1 if there is none.
 static PARENT_ONLY: AtomicI32 = AtomicI32::new(-1);
 
 /// Returns whether this process was forked from one that had used the library.

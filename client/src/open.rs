@@ -144,7 +144,7 @@ pub(crate) struct IoOptions {
     pub(crate) timeout: Duration,
     /// `None` follows the load.
     pub(crate) threads: Option<NonZeroUsize>,
-    /// Set when a library handle opens the volume on a shared thread. Such a session closes idle connections early.
+    /// Whether the session shares its thread with other volumes. If so, it closes idle connections to save descriptors.
     pub(crate) shares_thread: bool,
     pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,

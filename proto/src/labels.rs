@@ -11,7 +11,7 @@ pub type Labels = BTreeMap<String, String>;
 pub const COUNT_MAX: usize = 64;
 /// The longest key.
 pub const KEY_BYTES_MAX: usize = 128;
-/// The longest value.
+/// The maximum length of a label's value.
 pub const VALUE_BYTES_MAX: usize = 1024;
 /// The limit on the combined length of one volume's keys and values.
 pub const TOTAL_BYTES_MAX: usize = 4096;

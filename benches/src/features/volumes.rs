@@ -118,7 +118,8 @@ async fn measure_resources(cluster: &Cluster, args: &Args) -> anyhow::Result<Vec
 async fn phase<T>(name: &str, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let count = |directory| anyhow::Ok(fs::read_dir(directory)?.count());
     let began = Instant::now();
-    let (mut descriptors, mut threads) = (0, 0);
+    let mut descriptors = 0;
+    let mut threads = 0;
     let mut work = Box::pin(work);
     let output = loop {
         descriptors = descriptors.max(count("/proc/self/fd")?);

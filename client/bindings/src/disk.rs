@@ -36,7 +36,8 @@ impl Disk {
     ) -> Result<(), BlockError> {
         let len: u64 = parts.iter().map(|part| part.len() as u64).sum();
         if !offset.is_multiple_of(SECTOR_BYTES) || !len.is_multiple_of(SECTOR_BYTES) {
-            let (kind, outcome) = (Kind::Unaligned, Outcome::NotApplied);
+            let kind = Kind::Unaligned;
+            let outcome = Outcome::NotApplied;
             return Err(BlockError { kind, outcome, offset, len, tries: 0 });
         }
         self.write_vectored_at(offset, parts).await

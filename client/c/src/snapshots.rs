@@ -68,7 +68,8 @@ pub unsafe extern "C" fn tw_snapshot_group(
     snapshot: *const c_char,
 ) -> c_int {
     guard(|| unsafe {
-        let (names, snapshot) = (texts(names, count, "names")?, text(snapshot, "snapshot")?);
+        let names = texts(names, count, "names")?;
+        let snapshot = text(snapshot, "snapshot")?;
         wait(required(cluster, "cluster")?.0.snapshot_group(&names, snapshot))?;
         Ok(())
     })
@@ -124,7 +125,8 @@ pub unsafe extern "C" fn tw_clone(
     clone_name: *const c_char,
 ) -> c_int {
     guard(|| unsafe {
-        let (snapshot, clone) = (text(snapshot, "snapshot")?, text(clone_name, "clone_name")?);
+        let snapshot = text(snapshot, "snapshot")?;
+        let clone = text(clone_name, "clone_name")?;
         wait(named(cluster, name)?.clone_to(snapshot, clone))?;
         Ok(())
     })

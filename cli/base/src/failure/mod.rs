@@ -94,7 +94,7 @@ impl Failure {
             .hint("see docs/reference/configuration.md for valid settings")
     }
 
-    /// Sets a more specific [`reason`] than that of the code.
+    /// Replaces the default [`reason`], which is derived from the error code, with a more specific one.
     #[must_use]
     pub fn because(self, reason: &'static str) -> Self {
         Self { reason, ..self }

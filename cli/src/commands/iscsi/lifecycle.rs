@@ -190,7 +190,8 @@ fn grant_warnings(
     let mut warnings = Vec::new();
     for host in hosts {
         let mut lacks = |flag: &str, volume: &str| {
-            let (name, volume) = (&host.name, quoted(volume));
+            let name = &host.name;
+            let volume = quoted(volume);
             warnings.push(format!(
                 "certificate {name:?} cannot serve the target without {flag} {volume}"
             ));

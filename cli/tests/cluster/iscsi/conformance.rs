@@ -165,7 +165,7 @@ fn libiscsi_discovers_with_mutual_chap_and_qemu_copies_an_image_through_both_por
     tool(&["qemu-img", "convert", "-n", "-W", "-f", "raw", "-O", "raw", &image, &first]);
     tool(&["qemu-img", "compare", "-f", "raw", &image, &second]);
     tool(&["qemu-io", "-d", "unmap", "-c", "discard 2M 2M", "-c", "read -P 0 2M 2M", &second]);
-    // QEMU fails unless the answer starts at the block that it has asked about, here within a physical block.
+    // QEMU requires a GET LBA STATUS reply to start at the requested block, even inside a physical block.
     let map: Value = serde_json::from_str(&tool(&[
         "qemu-img",
         "map",

@@ -74,7 +74,7 @@ pub enum ListenError {
     Io(SocketAddr, io::Error),
 }
 
-/// The state that a host's tasks share.
+/// The cluster connection, configuration and state that all targets of one `iscsi run` process use.
 struct Shared {
     cluster: Cluster,
     config: HostConfig,

@@ -1,4 +1,4 @@
-//! One generation of a target, on the host that holds its volumes.
+//! Serves a target while this host is its active instance, from promotion until fencing or a switchover.
 
 use std::{
     collections::BTreeMap,

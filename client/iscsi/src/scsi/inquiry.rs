@@ -105,7 +105,7 @@ fn block_limits() -> Vec<u8> {
     page.put_u32(0);
     page.put_u32(blocks(UNMAP_BYTES_MAX));
     page.put_u32(UNMAP_EXTENTS_MAX as u32);
-    // Only whole chunks are freed.
+    // The optimal unmap granularity is a chunk, because unmapping part of a chunk frees no space.
     page.put_u32(blocks(CHUNK_BYTES));
     page.put_u32(UNMAP_ALIGNED_AT_ZERO);
     page.put_u64(blocks(FILL_BYTES_MAX).into());

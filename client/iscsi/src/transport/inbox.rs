@@ -8,9 +8,10 @@ use super::{
     pdu::{DIGEST_BYTES, Digests, HEADER_BYTES, Header, Pdu, digest, padding},
 };
 
-/// The size of a read that may return many small PDUs.
+/// The size of an ordinary socket read, which is large so that one call can receive many small PDUs.
 const STAGE_BYTES: usize = 64 << 10;
-/// The size of a read after a large segment. Another probably follows, and its staged part must be copied.
+/// The size of a socket read after a large data segment. It is small because another large segment probably follows,
+/// and any part of that segment in the staging buffer must be copied.
 const PEEK_BYTES: usize = 4 << 10;
 
 /// The received bytes that have not been returned as PDUs.

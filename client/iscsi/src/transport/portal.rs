@@ -40,7 +40,7 @@ const LOGINS_MAX: usize = 512;
 const LOGINS_PER_ADDRESS_MAX: usize = 128;
 /// The pause after a failure to accept, such as a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Minimum interval between warnings, since anybody can provoke them.
+/// Minimum interval between warnings, so that unauthenticated clients cannot flood the log.
 const WARNINGS_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]

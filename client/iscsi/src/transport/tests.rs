@@ -34,7 +34,7 @@ pub(crate) fn encode(mut header: Header, data: &[u8], digests: Digests) -> Vec<u
         .concat()
 }
 
-/// Delivers as much of `bytes` as one read would.
+/// Simulates one socket read: moves as much of `bytes` into `inbox` as fits.
 pub(crate) fn deliver(inbox: &mut Inbox, bytes: &mut &[u8]) {
     let mut space = inbox.space();
     let count = space.remaining_mut().min(bytes.len());
