@@ -282,7 +282,12 @@ impl Authority {
         drop(locked);
         let authority = Self::open(directory)?;
         authority.store(&Revoked::default())?;
-        Ok(describe(&authority.chain[0], &Revoked::default()))
+        authority.certificate()
+    }
+
+    /// The CA's own certificate. Fails if its revocation list is damaged.
+    pub fn certificate(&self) -> Result<Certificate, Failure> {
+        Ok(describe(&self.chain[0], &self.revoked()?))
     }
 
     /// Opens a CA. The key must belong to one of the certificates in `ca-cert.pem`.

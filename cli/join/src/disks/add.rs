@@ -62,6 +62,8 @@ pub struct AddedDevice {
     pub path: PathBuf,
     /// Name of the device that it replaces.
     pub replaces: Option<String>,
+    /// False if the disk already was this device.
+    pub changed: bool,
 }
 
 /// A disk that has passed every check. It holds the lock on the configuration directory.
@@ -195,6 +197,7 @@ impl NewDevice {
         if let Some((_, admission)) = Progress::of_server(&self.config) {
             self.disk.label(&admission.cluster)?;
         }
+        let changed = existing.is_none();
         let (name, tier) = match existing {
             Some(device) => (device.name.clone(), device.tier),
             None => (self.write_configuration()?, self.disk.tier),
@@ -216,6 +219,7 @@ impl NewDevice {
             tier: tier_name(tier),
             path: self.disk.directory,
             replaces: self.replaced,
+            changed,
         })
     }
 

@@ -14,6 +14,7 @@ use tidewater_proto::tls::{Identity, Role};
 
 use self::publish::Publisher;
 use crate::{
+    commands::repeat::Changed,
     failure::{Code, Failure},
     output::{Output, item},
     units::Span,
@@ -33,6 +34,9 @@ pub(crate) enum Verb {
         /// Lifetime of the CA certificate
         #[arg(long, default_value = "3650d")]
         valid_for: Span,
+        /// Succeed without a change if the directory already holds a usable certificate authority
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Let the cluster issue and renew certificates, with an intermediate CA whose key its meta nodes hold
     Delegate(online::DelegateArgs),
@@ -142,7 +146,12 @@ pub(crate) fn run(
 ) -> Result<(), Failure> {
     let publisher = Publisher { endpoints, timeout };
     match verb {
-        Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca, valid_for.0)?),
+        Verb::Init { ca, valid_for, if_not_exists } => match Authority::create(&ca, valid_for.0) {
+            Err(failure) if if_not_exists && failure.code == Code::Conflict => {
+                output.one(&Changed::no(Authority::open(&ca)?.certificate()?))
+            }
+            created => output.one(&Changed::yes(created?)),
+        },
         Verb::Delegate(args) => output.one(&online::delegate(&publisher, &args)?),
         Verb::Renew { directory, ca } => {
             output.list(&online::renew(&publisher, directory, ca.ca.as_deref())?)

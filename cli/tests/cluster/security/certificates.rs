@@ -15,7 +15,11 @@ fn json(site: &Site, command: &str) -> Value {
 #[test]
 fn the_cert_commands_keep_keys_private_and_overwrite_nothing() {
     let site = Site::new(1, 0);
-    golden::pin("security", "cert init", &json(&site, "init --ca new"));
+    let created = json(&site, "init --ca new --if-not-exists");
+    golden::pin("security", "cert init", &created);
+    let repeated = json(&site, "init --ca new --if-not-exists");
+    assert_eq!((&created["changed"], &repeated["changed"]), (&true.into(), &false.into()));
+    assert_eq!(repeated["serial"], created["serial"]);
     let issue = "issue db --ca new --role program --volume 'a b/ü*' --out db";
     let first = json(&site, issue);
     let second = json(&site, issue);

@@ -202,7 +202,9 @@ fn blank_disks_survive_kills_and_are_added_and_replaced() {
     machine.run("tidewater volume device detach $(cat volume) --timeout 1m; grep 'Tidewater volume \"v\"' refusal");
     assert_eq!(exit, Some(USAGE));
     machine.run(&format!(
-        "{add} -o json > added; {add} | grep -w d2; ln -s $(findmnt -n -o TARGET $ADDED) dying"
+        "{add} -o json > added; grep 'changed.: true' added
+         {add} -o json > again; grep 'changed.: false' again; grep -w d2 again
+         ln -s $(findmnt -n -o TARGET $ADDED) dying"
     ));
     pin(
         "join",
