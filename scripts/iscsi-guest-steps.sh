@@ -5,7 +5,7 @@ if ! grep -qw tidewater.iscsi /proc/cmdline; then
   echo "error: this script formats disks; run scripts/iscsi-guests.sh instead" >&2
   exit 1
 fi
-trap 'echo "line $LINENO failed: $BASH_COMMAND"; journalctl --no-pager -b -n 60' ERR
+trap 'echo "line $LINENO failed: $BASH_COMMAND"; journalctl --no-pager -b -n 60; multipath -ll' ERR
 cd /root
 
 await() {
@@ -49,9 +49,10 @@ write_through() {
 check_failovers() {
   mkfs.ext4 -q "$disk"
   mount -o errors=panic "$disk" /mnt
-  write_through switch over
   write_through cut power
   write_through kill the portal
+  # Both faults leave the target on the host with the floating address, so only this step causes redirections.
+  write_through switch over
   fstrim /mnt
   umount /mnt
   e2fsck -fn "$disk"
