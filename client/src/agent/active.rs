@@ -290,6 +290,7 @@ impl Active {
     }
 
     /// Places the segments that a volume has gained by growing, so that using them does not need the meta nodes.
+    /// A volume of more than 4,096 segments is left to be placed as it is written.
     ///
     /// # Errors
     ///

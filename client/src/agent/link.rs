@@ -27,6 +27,9 @@ use crate::{Cluster, Kind, Open, Volume, keys::refusal, relay::lease::now_ms, se
 pub(super) const RENEW: Duration = Duration::from_millis(RENEW_MS);
 /// Concurrent requests that place segments.
 const PLACEMENTS_MAX: usize = 8;
+/// A volume with more segments is placed as it is written. Placing all of them would delay its first start by minutes,
+/// and every failover would have to fence them.
+const SEGMENTS_IN_ADVANCE_MAX: u32 = 4_096;
 
 /// State that an agent shares with its tasks.
 pub(super) struct Link {
@@ -202,7 +205,8 @@ impl Link {
         }
     }
 
-    /// Places every segment of a volume, because I/O to an unplaced segment would need the meta nodes.
+    /// Places every segment of a volume, because I/O to an unplaced segment would need the meta nodes. Beyond
+    /// [`SEGMENTS_IN_ADVANCE_MAX`], places only the first segment, which carries the lease.
     pub(super) async fn place(&self, name: &str) -> Result<(), MetaError> {
         let request = rpc::GetVolumeRequest { name: name.to_owned() };
         let volume = self.cluster.get_volume(request).await?;
@@ -210,6 +214,7 @@ impl Link {
         if volume.segments >= count {
             return Ok(());
         }
+        let count = if count > SEGMENTS_IN_ADVANCE_MAX { 1 } else { count };
         let request = |index| rpc::SegmentRequest { volume: volume.id, index, session: 0 };
         let place = |index| self.cluster.ensure_segment(request(index));
         let placed = stream::iter(0..count).map(place).buffer_unordered(PLACEMENTS_MAX);

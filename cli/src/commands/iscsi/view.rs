@@ -96,7 +96,7 @@ impl From<&rpc::IscsiTarget> for TargetView {
         let program = target.program.clone().unwrap_or_default();
         let [phase, ..] = SupervisedView::summary(Some(&SupervisedView::from(&program)));
         let status = if target.hosts.is_empty() && program.active_instance.is_empty() {
-            "no host runs `tidewater iscsi run` for it".to_owned()
+            "waiting for a host that runs `tidewater iscsi run`".to_owned()
         } else {
             SupervisedView::from(&program).status()
         };

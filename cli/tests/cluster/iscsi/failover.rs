@@ -116,6 +116,19 @@ fn a_volume_that_has_grown_on_a_full_cluster_still_fails_over() {
 }
 
 #[test]
+fn a_huge_volume_is_placed_only_where_it_is_written_and_fails_over() {
+    let last_segment = 65_535 * SEGMENT_BYTES;
+    let mut stage = Stage::start(small_cluster(), last_segment + SEGMENT_BYTES, &["a"]);
+    let mut initiator = stage.allow("iqn.2000-01.test:a");
+    assert_eq!(initiator.write(last_segment, 1), DONE);
+    stage.start_host("a", &[]);
+    assert_eq!(initiator.read(last_segment), 1);
+    assert_eq!(initiator.read(SEGMENT_BYTES), 0);
+    let segments = stage.run(&["segment", "list", TARGET]).expect_code(0).json();
+    assert_eq!(segments["items"].as_array().map(Vec::len), Some(2));
+}
+
+#[test]
 fn an_encrypted_volume_needs_consent_and_a_missing_key_fails_only_its_target() {
     let mut stage = Stage::start(small_cluster(), SEGMENT_BYTES, &["a"]);
     let keys = file(stage.cluster.directory(), "keys");
