@@ -14,18 +14,29 @@ async fn lookup(cluster: &Cluster, name: &str) -> Result<Option<rpc::Volume>, Fa
 }
 
 pub(super) async fn check_free(cluster: &Cluster, name: &str) -> Result<(), Failure> {
-    if lookup(cluster, name).await?.is_none() {
-        return Ok(());
-    }
-    Err(Failure::new(Code::Conflict, format!("volume {name} already exists"))
-        .because(reason::EXISTS)
-        .hint("this command never overwrites a volume; choose another name"))
+    if lookup(cluster, name).await?.is_none() { Ok(()) } else { Err(taken(name)) }
 }
 
-/// Fails if the complete volume has kept its temporary name.
-pub(super) fn check_named(volume: &rpc::Volume, name: &str) -> Result<(), Failure> {
+fn taken(name: &str) -> Failure {
+    Failure::new(Code::Conflict, format!("volume {name} already exists"))
+        .because(reason::EXISTS)
+        .hint("this command never overwrites a volume; choose another name")
+}
+
+/// Fails if the complete volume has kept its temporary name. The volume is then purged if it was wanted only
+/// `if_not_exists`.
+pub(super) async fn check_named(
+    cluster: &Cluster,
+    volume: &rpc::Volume,
+    name: &str,
+    if_not_exists: bool,
+) -> Result<(), Failure> {
     if volume.name == name {
         return Ok(());
+    }
+    if if_not_exists {
+        cluster.discard_import(volume).await?;
+        return Err(taken(name));
     }
     Err(Failure::new(Code::Conflict, format!("volume {name} was created meanwhile"))
         .hint(format!("the data is complete; rename the volume {}", volume.name)))

@@ -18,6 +18,10 @@ pub(crate) struct RepeatFlag {
 }
 
 impl RepeatFlag {
+    pub(super) fn is_set(self) -> bool {
+        self.if_not_exists
+    }
+
     /// With the flag, returns the result of `find`: the existing object, `None` if there is none, or the error of a
     /// [`Comparison`].
     pub(super) async fn existing<T>(

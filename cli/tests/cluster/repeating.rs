@@ -97,13 +97,20 @@ fn commands_that_create_can_be_repeated_and_report_differences() {
     }
     assert_eq!(reason(&host, "policy create daily --prefix none/ --every 2d", 4), "differs");
 
-    for command in ["volume create raced --size 1MiB", "snapshot create raced@s"] {
+    for command in [
+        "volume create raced --size 1MiB",
+        "snapshot create raced@s",
+        "volume import ./image raced-import",
+        &format!("backup restore i raced-restore {repo}"),
+    ] {
         let run = || changed(&host.ok(&format!("{command} {FLAG}")));
         let results = thread::scope(|scope| {
             [(); 3].map(|()| scope.spawn(run)).map(|racer| racer.join().unwrap())
         });
         assert!(results.contains(&true), "{command}");
     }
+    let volumes = host.ok("volume list").stdout;
+    assert!(!volumes.contains(".restoring-"), "the losers keep no data: {volumes}");
 
     host.ok("quota set full/ --size 1MiB");
     assert_eq!(reason(&host, "volume create full/v --size 2MiB", 1), "quota-exceeded");

@@ -108,8 +108,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Purges an incomplete import. It deletes by the temporary name, so a volume whose final rename succeeded is not affected.
-    async fn discard_import(&self, volume: &rpc::Volume) -> Result<(), MetaError> {
+    /// Purges an unwanted import. It deletes by the temporary name, so a volume whose final rename succeeded is not affected.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume no longer has that name.
+    pub async fn discard_import(&self, volume: &rpc::Volume) -> Result<(), MetaError> {
         let request = rpc::DeleteVolumeRequest {
             name: volume.name.clone(),
             keep_seconds: 0,

@@ -20,7 +20,7 @@ pub(super) async fn begin(
     targets: &[Target],
 ) -> Result<(), Failure> {
     let mut created = Vec::new();
-    for Target { backup, request } in targets {
+    for Target { backup, request, .. } in targets {
         let source = LiveBackup::new(repository, address, backup.clone());
         match source.begin(cluster, request.clone()).await {
             Ok(volume) => created.push(volume),

@@ -73,6 +73,8 @@ pub(crate) struct Args {
 pub(super) struct Target {
     pub(super) backup: Backup,
     pub(super) request: rpc::CreateVolumeRequest,
+    /// Whether the restored data is dropped if another volume takes the name first.
+    if_not_exists: bool,
 }
 
 impl Target {
@@ -86,7 +88,7 @@ impl Target {
             durability: if flushes { rpc::Durability::Flush } else { rpc::Durability::Sync }.into(),
             labels: source.labels.clone(),
         };
-        Self { backup, request }
+        Self { backup, request, if_not_exists: false }
     }
 }
 
@@ -136,22 +138,35 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             target.request.labels.clear();
         }
         target.request.labels.extend(labels.clone());
+        target.if_not_exists = args.repeat.is_set() && !args.group;
         targets.push(target);
     }
-    if let Some(views) = args.repeat.existing(async || find(cluster, &targets, &args).await).await?
-    {
+    let find = async || find(cluster, &targets, &args).await;
+    let check_free = async || {
+        for target in &targets {
+            new_volume::check_free(cluster, &target.request.name).await?;
+        }
+        Ok::<_, Failure>(())
+    };
+    // A group fails if it loses a race, because its members could otherwise come from different backups.
+    if !args.live && !args.group {
+        let create = async || {
+            check_free().await?;
+            plain(cluster, &repository, &targets).await
+        };
+        return print(context, args.repeat.ensure(find, create).await?, false);
+    }
+    if let Some(views) = args.repeat.existing(find).await? {
         return print(context, Changed::no(views), args.group);
     }
-    for target in &targets {
-        new_volume::check_free(cluster, &target.request.name).await?;
-    }
+    check_free().await?;
     let print = |views| print(context, Changed::yes(views), args.group);
     if !args.live {
         return print(plain(cluster, &repository, &targets).await?);
     }
     let address = args.location.address()?;
     Box::pin(live::begin(cluster, &repository, &address, &targets)).await?;
-    let volumes: Vec<_> = targets.into_iter().map(|target| target.request.name).collect();
+    let volumes: Vec<_> = targets.iter().map(|target| target.request.name.clone()).collect();
     Box::pin(live::resume(cluster, &repository, &address, &volumes, print)).await
 }
 
@@ -162,7 +177,7 @@ async fn find(
     args: &Args,
 ) -> Result<Option<Vec<RestoreView>>, Failure> {
     let mut views = Vec::new();
-    for Target { backup, request } in targets {
+    for Target { backup, request, .. } in targets {
         let wanted = Wanted {
             size_bytes: Some(request.size_bytes),
             replicas: args.replicas,
@@ -231,7 +246,7 @@ async fn restore_together(
     let failed = CancellationToken::new();
     let done_bytes = Cell::new(0_u64);
     let first_failure = RefCell::new(None);
-    let restore = async |Target { backup, request }: &Target| {
+    let restore = async |Target { backup, request, if_not_exists }: &Target| {
         let request = request.clone();
         let data_bytes = backup.manifest.data_bytes();
         let name = request.name.clone();
@@ -256,7 +271,9 @@ async fn restore_together(
         let restored =
             Box::pin(cluster.import_volume_with(request, encryption, data_bytes, fill)).await;
         let kept = restored.as_ref().ok().map(|volume| volume.name.clone());
-        if let Err(failure) = restored.and_then(|volume| new_volume::check_named(&volume, &name)) {
+        let named =
+            async { new_volume::check_named(cluster, &restored?, &name, *if_not_exists).await };
+        if let Err(failure) = named.await {
             first_failure.borrow_mut().get_or_insert(failure);
             failed.cancel();
         }

@@ -103,10 +103,13 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         labels: args.labels.checked()?,
         ..Wanted::default()
     };
-    match args.repeat.existing(async || wanted.find(&context.cluster, &args.name).await).await? {
-        Some(volume) => volume::show_new(context, Changed::no(&volume)),
-        None => Box::pin(import(context, args, secret)).await,
-    }
+    let name = args.name.clone();
+    let repeat = args.repeat;
+    let find = async || Ok(wanted.find(&context.cluster, &name).await?.map(Some));
+    // An import prints its own result, because a live one continues afterwards.
+    let create = async || import(context, args, secret.clone()).await.map(|()| None);
+    let Changed { item, changed } = repeat.ensure(find, create).await?;
+    item.map_or(Ok(()), |found| volume::show_new(context, Changed { item: &found, changed }))
 }
 
 async fn import(context: &Context, args: Args, secret: Option<Secret>) -> Result<(), Failure> {
@@ -217,7 +220,7 @@ async fn import(context: &Context, args: Args, secret: Option<Secret>) -> Result
     let imported =
         Box::pin(context.cluster.import_volume_with(request, encryption, data_bytes, fill)).await;
     let mut imported = imported.map_err(|error| explain(error, &args.name, data_bytes))?;
-    new_volume::check_named(&imported, &args.name)?;
+    new_volume::check_named(&context.cluster, &imported, &args.name, args.repeat.is_set()).await?;
     // The reply still lists the import job's own attachment, which is about to end.
     imported.attachments.clear();
     volume::show_new(context, Changed::yes(&imported))
