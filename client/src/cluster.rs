@@ -157,7 +157,13 @@ impl ClusterBuilder {
     /// Fails if the addresses are invalid or no node answers in time.
     pub async fn connect(self) -> Result<Cluster, MetaError> {
         let cluster = self.build()?;
-        cluster.status(rpc::StatusRequest {}).await?;
+        cluster.status(rpc::StatusRequest {}).await.map_err(|mut error| {
+            if error.is_transient() {
+                error.message =
+                    format!("{} (tried {})", error.message, cluster.endpoints.join(", "));
+            }
+            error
+        })?;
         Ok(cluster)
     }
 

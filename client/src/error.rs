@@ -158,6 +158,8 @@ impl fmt::Display for BlockError {
                 "the handover's source still uses the volume (migrate without copying this disk; if the guest has \
                  already moved, stop the source's QEMU), so the write was refused"
             }
+            // The write was never sent, so its segment could not be placed.
+            Kind::NoSpace if self.tries == 0 => "no space left, or fewer servers than replicas",
             Kind::NoSpace => "no space left",
             Kind::Corrupt => "data does not match its checksum",
             Kind::Lost => "an acknowledged write was lost before it was flushed",

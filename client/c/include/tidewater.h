@@ -340,6 +340,7 @@ int tw_roll_back(const struct tw_cluster *cluster, const char *name, const char 
 int tw_roll_back_group(const struct tw_cluster *cluster, const char *name, const char *snapshot);
 
 // Visits the ranges that changed between two snapshots, in order. If `to` is NULL, it stands for the live volume.
+// The ranges consist of whole chunks of 1 MiB, except at the volume's end.
 int tw_changed_ranges(const struct tw_cluster *cluster,
                       const char *name,
                       const char *from,

@@ -180,6 +180,7 @@ pub unsafe extern "C" fn tw_roll_back_group(
 }
 
 /// Visits the ranges that changed between two snapshots, in order. If `to` is NULL, it stands for the live volume.
+/// The ranges consist of whole chunks of 1 MiB, except at the volume's end.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn tw_changed_ranges(
     cluster: *const tw_cluster,

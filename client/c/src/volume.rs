@@ -70,7 +70,10 @@ pub unsafe extern "C" fn tw_open(
         check_known(options.flags & !known, &options.reserved)?;
         let has = |flag: u32| options.flags & flag != 0;
         let mode = match (has(TW_OPEN_READ_ONLY), has(TW_OPEN_SHARED)) {
-            (true, _) => Mode::ReadOnly,
+            (true, true) => {
+                return Err(Failure::invalid("TW_OPEN_READ_ONLY excludes TW_OPEN_SHARED"));
+            }
+            (true, false) => Mode::ReadOnly,
             (false, true) => Mode::Shared,
             (false, false) => Mode::Exclusive,
         };

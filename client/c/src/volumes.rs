@@ -118,7 +118,9 @@ pub unsafe extern "C" fn tw_create(
         };
         for (key, value) in label_pairs(options.labels, options.label_count)? {
             let value = value.ok_or_else(|| Failure::invalid("a label's value is NULL"))?;
-            settings.labels.insert(key, value);
+            if settings.labels.insert(key, value).is_some() {
+                return Err(Failure::invalid("two labels have the same key"));
+            }
         }
         wait(settings.create(&named(cluster, name)?, size_bytes))
     })

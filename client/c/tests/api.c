@@ -123,6 +123,10 @@ static void bad_arguments_are_refused(void) {
     REFUSED(tw_create(cluster, "v", SIZE, &(tw_create_options){.label_count = 1}), EINVAL, "invalid");
     REFUSED(tw_create(cluster, "v", SIZE, &(tw_create_options){.reserved[7] = 1}), EINVAL, "invalid");
     REFUSED(tw_open(cluster, "v", &(tw_open_options){.flags = 1 << 20}, &volume), EINVAL, "invalid");
+    tw_open_options two_modes = {.flags = TW_OPEN_READ_ONLY | TW_OPEN_SHARED};
+    REFUSED(tw_open(cluster, "v", &two_modes, &volume), EINVAL, "invalid");
+    tw_create_options same_key = {.labels = (tw_label[]){{"a", "1"}, {"a", "2"}}, .label_count = 2};
+    REFUSED(tw_create(cluster, "v", SIZE, &same_key), EINVAL, "invalid");
     CHECK(volume == NULL);
     REFUSED(tw_open(cluster, "v", NULL, &volume), ENOENT, "not-found");
     REFUSED(tw_list(cluster, NULL, 0, NULL, NULL), EINVAL, "invalid");

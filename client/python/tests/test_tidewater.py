@@ -17,6 +17,7 @@ import os
 import pickle
 import random
 import signal
+import socket
 import subprocess
 import sys
 import tarfile
@@ -172,6 +173,19 @@ class Blocking(Case):
         self.assertIn(self.volume.read_at(BLOCK, BLOCK), (b"o" * BLOCK, b"w" * BLOCK))
         self.assertEqual(destination, bytes(BLOCK + 1))
 
+    def test_an_interrupted_block_ends_although_its_volume_cannot_close(self) -> None:
+        def write() -> None:
+            with volume:
+                volume.write_at(0, bytes(BLOCK))
+
+        stuck = CLUSTER.volume("interrupted")
+        stuck.create(SIZE)
+        volume = stuck.open(io_timeout=3600)
+        volume.write_at(0, bytes(BLOCK))
+        with servers_stopped():
+            self.interrupt(write)
+        self.assertTrue(volume.closed)
+
     def test_a_forked_child_gets_errors_and_the_parent_continues(self) -> None:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             child = os.fork()
@@ -233,6 +247,16 @@ class Asyncio(Case, unittest.IsolatedAsyncioTestCase):
         await self.volume.write_at(0, b"n" * BLOCK)
         self.assertEqual(await self.volume.read_at(0, BLOCK), b"n" * BLOCK)
         self.assertEqual((read.cancelled(), buffer), (True, bytes(BLOCK + 1)))
+
+    async def test_a_cancelled_block_ends_although_its_volume_cannot_close(self) -> None:
+        stuck = CLUSTER.volume("cancelled")
+        stuck.create(SIZE)
+        volume = await AsyncVolume.open(stuck, io_timeout=3600)
+        await volume.write_at(0, bytes(BLOCK))
+        with servers_stopped(), self.assertRaises(TimeoutError):
+            async with asyncio.timeout(0.1), volume:
+                await volume.write_at(0, bytes(BLOCK))
+        self.assertTrue(volume.volume.closed)
 
 
 class Management(Case):
@@ -314,6 +338,13 @@ class Management(Case):
                 cluster.volume(SHARED.name).delete()
         with self.refused(tidewater.ClosedError, "closed"):
             cluster.volumes()
+
+    def test_a_failed_connection_names_its_addresses(self) -> None:
+        with socket.socket() as unused:
+            unused.bind(("127.0.0.1", 0))
+            address = f"127.0.0.1:{unused.getsockname()[1]}"
+            with self.assertRaisesRegex(tidewater.UnavailableError, address):
+                tidewater.Cluster([address], timeout=0.2)
 
     def test_a_program_may_exit_while_a_daemon_thread_waits(self) -> None:
         program = f"""

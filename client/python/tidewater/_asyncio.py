@@ -70,8 +70,11 @@ class AsyncVolume:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_exception: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, asyncio.CancelledError | KeyboardInterrupt):
+            await asyncio.to_thread(self.volume._close_after_interruption)
+        else:
+            await self.close()
 
     @property
     def size(self) -> int:

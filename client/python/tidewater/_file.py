@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 # The most that one call of `read` or `readinto` transfers. One operation of the client is limited to 4 GiB.
 _READ_BYTES_MAX = 1 << 30
+# How long a `with` block that was interrupted waits for its volume to close.
+_INTERRUPTED_CLOSE_SECONDS = 1.0
 
 
 class Volume(io.RawIOBase):
@@ -48,6 +50,12 @@ class Volume(io.RawIOBase):
         with contextlib.suppress(_errors.ForkedError):
             self.close()
 
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object, /) -> None:
+        if isinstance(error, KeyboardInterrupt):
+            self._close_after_interruption()
+        else:
+            self.close()
+
     @property
     def _session(self) -> Session:
         if self._open_session is None:
@@ -68,6 +76,18 @@ class Volume(io.RawIOBase):
         session = self._take_session()
         if session is not None:
             session.close().wait()
+
+    def _close_after_interruption(self) -> None:
+        """Closes the volume in the background, so that an outage neither delays nor replaces the interruption."""
+
+        def close(session: Session | None) -> None:
+            if session is not None:
+                with contextlib.suppress(_errors.Error):
+                    session.close().wait()
+
+        closer = threading.Thread(target=close, args=(self._take_session(),), daemon=True)
+        closer.start()
+        closer.join(_INTERRUPTED_CLOSE_SECONDS)
 
     def _take_session(self) -> Session | None:
         session, self._open_session = self._open_session, None
