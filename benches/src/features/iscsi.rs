@@ -156,7 +156,10 @@ impl<'a> Tgt<'a> {
             tgt.configure("target --op show").map_err(|error| error.to_string())
         })?;
         tgt.configure(&format!("target --op new --tid 1 --targetname {TGT_NAME}"))?;
-        tgt.configure(&format!("logicalunit --op new --tid 1 --lun 1 --bstype aio --backing-store {}", tgt.device))?;
+        tgt.configure(&format!(
+            "logicalunit --op new --tid 1 --lun 1 --bstype aio --backing-store {}",
+            tgt.device
+        ))?;
         // The same lengths as Tidewater's target, instead of tgt's small defaults.
         for key in ["MaxRecvDataSegmentLength", "MaxXmitDataSegmentLength", "FirstBurstLength"] {
             tgt.configure(&format!("target --op update --tid 1 --name {key} --value 262144"))?;
