@@ -334,6 +334,10 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
     v.write(&cluster, 0, SIZE - MIB);
     let mut taken = Vec::new();
     let mut take = |cluster: &Cluster, v: &mut Writer| {
+        // These writes wait for any failover, for which a snapshot would allow only 15 s.
+        for offset in (0..SIZE).step_by(SEGMENT) {
+            v.write(cluster, offset, BLOCK);
+        }
         let label = format!("v@s{}", taken.len());
         ok(cluster, &format!("snapshot create {label}"));
         taken.push((label, v.data.clone()));
