@@ -83,3 +83,10 @@ pub fn rank_by_visits(chunks: &mut Vec<(u32, u16)>) {
     chunks.sort_unstable_by_key(|&(chunk, visits)| (Reverse(visits), chunk));
     chunks.truncate(RANKED_CHUNKS_MAX);
 }
+
+/// How many times an access to a volume counts when volumes compete for a tier. The weight is 1 at an affinity score of
+/// 50 or without a score, and doubles every 25 points.
+pub fn affinity_weight(score: Option<f32>) -> f32 {
+    let score = score.filter(|score| score.is_finite()).unwrap_or(50.0);
+    ((score.clamp(0.0, 100.0) - 50.0) / 25.0).exp2()
+}

@@ -145,6 +145,16 @@ impl fmt::Display for Span {
     }
 }
 
+/// Writes the seconds that a move has gained, precisely enough that a small gain does not look like none.
+pub fn gain_text(seconds: f64) -> String {
+    match seconds.abs() {
+        ..0.000_05 => "0s".to_owned(),
+        ..0.01 => format!("{:.1}ms", seconds * 1e3),
+        ..1.0 => format!("{:.0}ms", seconds * 1e3),
+        _ => format!("{seconds:.1}s"),
+    }
+}
+
 /// Writes a count with a noun whose plural ends in "s": "1 finding", "2 findings".
 pub fn counted(count: impl fmt::Display, noun: &str) -> String {
     let text = format!("{count} {noun}");

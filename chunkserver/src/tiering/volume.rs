@@ -8,8 +8,6 @@ use super::{
     payback::Payback,
 };
 
-/// Affinity points that double a volume's weight.
-const AFFINITY_DOUBLING: f32 = 25.0;
 /// Idle time after which a scan is taken to have left a chunk.
 const SCANNED_SECONDS: f32 = 1.0;
 /// Read-ahead credits a chunk with this many accesses, for this long plus three promotion delays.
@@ -116,8 +114,7 @@ impl Default for Volume {
 
 impl Volume {
     pub(super) fn set_rule(&mut self, rule: Rule) {
-        let score = rule.affinity.filter(|score| score.is_finite()).unwrap_or(50.0);
-        self.weight = ((score.clamp(0.0, 100.0) - 50.0) / AFFINITY_DOUBLING).exp2();
+        self.weight = tidewater_proto::tiering::affinity_weight(rule.affinity);
         self.rule = rule;
     }
 

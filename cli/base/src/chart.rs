@@ -6,6 +6,8 @@ const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇'
 const ROW_CELLS: usize = 32;
 /// From no recent access to the volume's hottest cell.
 const SHADES: [char; 5] = ['·', '░', '▒', '▓', '█'];
+/// The darkest shade of a cell by the hottest class among its chunks, so that a cold volume looks cold.
+const SHADE_MAX_BY_CLASS: [usize; 3] = [4, 2, 1];
 const TIER_LETTERS: [char; 3] = ['N', 's', '.'];
 
 /// One column: a measured value, a forecast, or nothing.
@@ -78,10 +80,12 @@ pub fn draw_heat(map: &rpc::HeatMap) -> Vec<String> {
     let hottest = map.cells.iter().map(|cell| cell.accesses).fold(1.0, f64::max);
     for cell in &map.cells {
         let level = ((cell.accesses / hottest).sqrt() * 4.0).round() as usize;
+        let class = cell.class_chunks.iter().position(|&chunks| chunks > 0);
+        let darkest = class.and_then(|class| SHADE_MAX_BY_CLASS.get(class)).unwrap_or(&4);
         let tiers = cell.tier_chunks.iter().zip(TIER_LETTERS).filter(|(chunks, _)| **chunks > 0);
         let tier = tiers.max_by_key(|(chunks, _)| **chunks).map_or('m', |(_, letter)| letter);
         if let Some(drawn) = cells.get_mut(cell.index as usize) {
-            *drawn = (SHADES[level.min(4)], tier);
+            *drawn = (SHADES[level.min(*darkest)], tier);
         }
     }
     let mut rows = vec![format!("{:>9}   {:ROW_CELLS$}   TIER", "OFFSET", "HEAT")];
@@ -92,7 +96,7 @@ pub fn draw_heat(map: &rpc::HeatMap) -> Vec<String> {
     }
     let shades = String::from_iter(SHADES);
     rows.push(format!(
-        "cell: {}   heat: {shades} up to {hottest:.0} recent accesses",
+        "cell: {}   heat: {shades} up to {hottest:.0} recent accesses; cold data at most ░, warm ▒",
         ByteSize(cell_bytes)
     ));
     rows.push("tier: N nvme, s ssd, . hdd, m not yet destaged   blank: no data".to_owned());
@@ -137,5 +141,18 @@ mod tests {
         let rows = draw_heat(&map);
         assert_eq!(rows[1], format!("       0B  |{:32}| |{:32}|", "█ ·", "N ."));
         assert_eq!(rows[2], format!("    64MiB  |{:32}| |{:32}|", " ▒", " s"));
+    }
+
+    #[test]
+    fn only_hot_chunks_get_the_darkest_shades() {
+        let cell = |(index, classes): (u32, [u64; 3])| rpc::HeatCell {
+            index,
+            accesses: 2.0,
+            tier_chunks: vec![0, 0, 1],
+            class_chunks: classes.into(),
+        };
+        let cells = (0..).zip([[0, 0, 1], [0, 1, 0], [1, 0, 0]]).map(cell).collect();
+        let map = rpc::HeatMap { size_bytes: 3 << 20, cell_chunks: 1, cells, ..Default::default() };
+        assert!(draw_heat(&map)[1].contains("|░▒█ "));
     }
 }

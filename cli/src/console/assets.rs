@@ -16,6 +16,7 @@ const FILES: &[(&str, &str)] = embed![
     "actions/fields.js",
     "actions/form.js",
     "actions/login.js",
+    "affinity.js",
     "api.js",
     "app.js",
     "chart.js",

@@ -72,7 +72,7 @@ interface Heat {
   cellBytes: number;
   complete: boolean;
   prediction: { promotions: number; earlyReads: number; wastedPromotions: number; savedMs: number };
-  cells: { offset: number; accesses: number; tierBytes: Record<string, number> }[];
+  cells: { offset: number; accesses: number; tierBytes: Record<string, number>; classBytes: Record<string, number> }[];
 }
 
 interface Decision {
@@ -90,7 +90,9 @@ interface Decision {
   realisedGainSeconds: number | null;
   action: string;
   segments: number;
-  paid: boolean | null;
+  result: string;
+  effectiveMs: number | null;
+  canUndo: boolean;
   before: Measured;
   after: Measured;
   proximity?: { host: string; arrival: string; beforeSeconds: number; afterSeconds: number };
@@ -102,6 +104,11 @@ interface Measured {
 }
 
 interface Explanation extends Decision {
+  why: string;
+  outcome: string;
+  scoreEffect: string;
+  history: { timeMs: number; text: string }[];
+  assessedSegment: number | null;
   affinity: Record<string, number>;
   roomFor: string | null;
   assumed: string[] | null;
@@ -335,7 +342,9 @@ interface Member {
 
 interface Forecast {
   intervalMs: number;
-  score: number;
+  affinity: Record<string, number>;
+  decisionsChanged: number[];
+  tierEffect: string;
   nextPeakMs: number | null;
   periodMs: number | null;
   model: string;

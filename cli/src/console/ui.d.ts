@@ -32,6 +32,8 @@ interface ListOptions<T> {
   /** Shows only the first page, without a search. */
   brief?: boolean;
   filter?: Content;
+  /** Identifies a row, so that its element and the focus stay with it when other rows arrive. */
+  identity?: (row: T) => string;
 }
 
 /** What a button passes to the form of its action. */

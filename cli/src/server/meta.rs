@@ -107,6 +107,7 @@ async fn serve(
     let limits = node.limits_source();
     let quotas = node.quotas_source();
     let local_reads = node.local_reads_source();
+    let scores = node.scores_source();
     let render = move || {
         let mut out = exposition(
             &source(),
@@ -118,6 +119,7 @@ async fn serve(
             &quotas(),
         );
         add_local_reads(&mut out, local_reads());
+        add_scores(&mut out, scores());
         add_repository_checks(&mut out, &repository_checks());
         out.finish()
     };
@@ -245,6 +247,15 @@ fn add_local_reads(out: &mut Exposition, mut volumes: Vec<(String, f64)>) {
     let local = out.gauge("tidewater_volume_local_read_ratio", help);
     for (volume, share) in volumes.into_iter().take(SERIES_MAX) {
         local.sample(&[("volume", volume.as_str())], share);
+    }
+}
+
+fn add_scores(out: &mut Exposition, mut volumes: Vec<(String, f64)>) {
+    volumes.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let help = "Data Affinity Score of a volume, from 0 to 100; only the leader reports it.";
+    let scores = out.gauge("tidewater_volume_affinity_score", help);
+    for (volume, score) in volumes.into_iter().take(SERIES_MAX) {
+        scores.sample(&[("volume", volume.as_str())], score);
     }
 }
 

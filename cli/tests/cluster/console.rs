@@ -1,6 +1,7 @@
 //! The web console, in headless Chromium and over plain HTTP, against a real cluster.
 
 mod actions;
+mod decisions;
 pub(crate) mod logins;
 
 use std::{

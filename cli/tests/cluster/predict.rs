@@ -93,7 +93,8 @@ fn veto_handovers(cluster: &Cluster) {
 
 /// Replaces the fields that may be null with a number, so that the pinned shape does not depend on timing.
 fn steady(mut value: Value) -> Value {
-    const NULLABLE: [&str; 15] = [
+    const NULLABLE: [&str; 16] = [
+        "effectiveMs",
         "p99Seconds",
         "utilization",
         "peakServer",
@@ -116,6 +117,7 @@ fn steady(mut value: Value) -> Value {
             for (name, field) in fields {
                 *field = match field.take() {
                     Value::Null if name == "paid" => true.into(),
+                    _ if name == "decisionsChanged" => vec![0].into(),
                     _ if name == "waitingFor" || name == "assumed" => vec!["anything"].into(),
                     Value::Null if NULLABLE.contains(&name.as_str()) => 0.into(),
                     other => steady(other),
@@ -153,6 +155,10 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     assert_eq!(explained["migrationState"], "done", "{explained:#}");
     assert!(explained["currentLoad"].as_f64() < Some(64.0), "{explained:#}");
     assert!(explained["sourceUtilization"].as_f64() > Some(0.8), "{explained:#}");
+    assert!(explained["effectiveMs"].as_u64() > explained["createdMs"].as_u64(), "{explained:#}");
+    assert_eq!(explained["canUndo"], false);
+    let refusal = run(&fixture.cluster, &format!("decision veto {id}")).error();
+    assert!(refusal["message"].as_str().unwrap().contains("copy has finished"), "{refusal}");
     assert_eq!(explained["destinations"][0]["verdict"], "primary");
     let migration = fixture.migrations().into_iter().find(|migration| migration["decision"] == id);
     assert_eq!(migration.expect("the decision has a migration")["reason"], "predicted");
@@ -245,5 +251,31 @@ fn an_overloaded_volume_moves_only_when_approved_and_within_the_budget() {
         assert!(error["message"].as_str().unwrap().contains(cause), "{command}: {error}");
     }
     assert_eq!(fixture.ok("predict status")["intervalMs"], 400);
+    fixture.check_data();
+}
+
+#[test]
+fn a_new_volume_has_the_same_score_everywhere() {
+    let mut fixture = Fixture::start(Program::daily("shop", 1, 0..1));
+    // A score changes only with a step of the forecasts, so it is steady at this interval.
+    fixture.ok("predict set --mode off --interval 1h");
+    let agreed = fixture.cluster.await_condition("one score", LIMIT, |cluster| {
+        let scores = [
+            ("top volumes", "/items/0/affinity"),
+            ("predict show shop", "/score"),
+            ("predict status", "/volumes/0/score"),
+        ]
+        .map(|(command, field)| {
+            run(cluster, command).json().pointer(field).and_then(Value::as_f64)
+        });
+        let stored = run(cluster, "metrics query volume_affinity_score").json();
+        let points = stored["items"][0]["points"].as_array().into_iter().flatten();
+        let stored = points.last().and_then(|point| point["value"].as_f64());
+        let agrees = |score: &Option<f64>| {
+            score.zip(stored).is_some_and(|(a, b)| a > 0.0 && (a - b).abs() < 0.5)
+        };
+        scores.iter().all(agrees).then_some(()).ok_or(format!("{scores:?} and {stored:?}"))
+    });
+    agreed.unwrap_or_else(|error| panic!("{error}"));
     fixture.check_data();
 }

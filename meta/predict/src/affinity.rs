@@ -26,6 +26,10 @@ pub struct Affinity {
 }
 
 impl Affinity {
+    /// Terms whose score is 50, which neither favours nor hinders a volume.
+    pub const NEUTRAL: Self =
+        Self { heat: 0.5, fit: 1.0, persistence: 1.0, locality: 1.0, resources: 1.0 };
+
     /// Returns the score, from 0 to 100 for any terms.
     pub fn score(&self) -> f32 {
         let weight = 0.4
@@ -85,6 +89,15 @@ mod tests {
         let terms = Affinity { heat, fit, persistence: 0.8, locality: 1.0, resources: 0.25 };
         assert!((terms.score() - 30.0).abs() < 1e-3, "{terms:?}");
         assert!((program_score(&[(80.0, 300.0), (40.0, 100.0)]) - 70.0).abs() < 1e-3);
+    }
+
+    #[test]
+    fn the_worked_example_of_the_guide_is_right() {
+        let scale = HeatScale::new(vec![20.0, 100.0, 700.0]);
+        let [heat, fit] = [scale.heat(100.0), Affinity::fit_of(65_536.0)];
+        let terms = Affinity { heat, fit, persistence: 0.8, locality: 1.0, resources: 0.5 };
+        assert_eq!(format!("{heat:.2} {fit:.2} {:.0}", terms.score()), "0.33 0.97 27");
+        assert!((Affinity::NEUTRAL.score() - 50.0).abs() < 1e-3);
     }
 
     proptest! {

@@ -309,6 +309,20 @@ impl MetaNode {
         })
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each volume's Data Affinity Score. There are no entries unless
+    /// this node leads.
+    pub fn scores_source(&self) -> impl Fn() -> Vec<(String, f64)> + Send + Sync + 'static {
+        self.leader_source(|node| {
+            let scores = node.predictor.volume_scores();
+            let state = &node.consensus.view().state;
+            let named = |(id, score)| {
+                let row = state.volumes.get(&id).filter(|row| row.trashed.is_none())?;
+                Some((row.name.clone(), score))
+            };
+            scores.into_iter().filter_map(named).collect()
+        })
+    }
+
     /// Like [`metrics_source`](Self::metrics_source), for each quota. There are no entries unless this node leads.
     pub fn quotas_source(&self) -> impl Fn() -> Vec<rpc::Quota> + Send + Sync + 'static {
         self.leader_source(|node| quota::list(&node.consensus.view().state))

@@ -8,14 +8,18 @@ use tidewater_predict::{
     forecast::Model,
     planner::{self, Explanation},
 };
-use tidewater_proto::ids::{SegmentId, ServerId};
+use tidewater_proto::{
+    feature_level::RELEASE_0_5,
+    ids::{SegmentId, ServerId},
+};
 
 use super::{
     assumed::Assumed,
     follow::Proximity,
     gauges::Gauges,
     input::{Input, Sources},
-    ledger::Measured,
+    outcome::Measured,
+    outlook::Outlook,
 };
 use crate::{
     schedule::migration::request::{self, Destination, Request},
@@ -32,6 +36,12 @@ const MEASURED_MAX: usize = 16;
 const PRIOR_OVERHEAD_SECONDS: f64 = 2.0;
 /// Up to this much of a migration's duration counts as independent of its size.
 const OVERHEAD_SECONDS_MAX: f64 = 5.0;
+/// A copy relieves writes if they are more than this share of the volume's requests.
+const WRITE_SHARE_MIN: f32 = 0.1;
+/// A volume with fewer requests per second is idle.
+const IDLE_REQUESTS: f32 = 1.0;
+/// A smaller expected gain counts as none.
+const GAIN_SECONDS_MIN: f64 = 0.001;
 
 /// The reasons for a decision, stored with it as JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -46,6 +56,10 @@ pub(crate) struct Evidence {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) proximity: Option<Proximity>,
     pub(crate) assumed: Option<Assumed>,
+    /// The period with which the peak of a predicted overload returns.
+    pub(crate) period_steps: Option<usize>,
+    /// A copy's sources take writes until they are released, so such a copy takes effect only then.
+    pub(crate) relieves_writes: bool,
 }
 
 impl Evidence {
@@ -112,6 +126,14 @@ pub(super) fn policy(state: &ClusterState, wall_ms: u64) -> RoundLimits {
     }
 }
 
+/// Whether the proposal moves an idle volume without any expected gain. Only bursts of earlier periods suggest such a
+/// move, and it can wait until the volume is busy again.
+fn is_pointless(Proposal { reason, explanation, .. }: &Proposal) -> bool {
+    matches!(reason, planner::Reason::Predicted | planner::Reason::Reactive)
+        && explanation.promised_gain_seconds < GAIN_SECONDS_MIN
+        && explanation.current_load < IDLE_REQUESTS
+}
+
 /// The circumstances of a planning round.
 pub(super) struct Occasion<'a> {
     pub(super) sources: &'a Sources<'a>,
@@ -126,10 +148,13 @@ impl Occasion<'_> {
     pub(super) fn command(
         &self,
         proposal: Proposal,
-        model: Option<Model>,
+        outlook: Option<&Outlook>,
         proximity: Option<Proximity>,
     ) -> Option<Op> {
-        let recommendation = self.recommend(proposal, model, proximity);
+        if is_pointless(&proposal) {
+            return None;
+        }
+        let recommendation = self.recommend(proposal, outlook, proximity);
         let Sources { live, overview, now, wall_ms, stored_bytes, .. } = *self.sources;
         let state = &live.read().state;
         if recommendation.is_handover() {
@@ -154,7 +179,7 @@ impl Occasion<'_> {
     fn recommend(
         &self,
         proposal: Proposal,
-        model: Option<Model>,
+        outlook: Option<&Outlook>,
         proximity: Option<Proximity>,
     ) -> Recommendation {
         let Proposal { volume, moves, bytes, sources, targets, reason, mut explanation } = proposal;
@@ -182,21 +207,22 @@ impl Occasion<'_> {
             moves: moves.collect(),
             host: proximity.as_ref().map(|proximity| proximity.host.clone()).unwrap_or_default(),
         };
-        let before = if recommendation.reason == Reason::Reactive {
-            // The overload has already begun, and the move brings no gain until its migration has ended.
-            explanation.first_step = explanation.first_step.max(explanation.duration_steps);
-            self.gauges.lately(&recommendation, 3)
-        } else if proximity.is_some() {
-            self.gauges.lately(&recommendation, 3)
-        } else {
-            self.gauges.in_period(&recommendation)
-        };
+        if self.sources.live.read().state.feature_level() < RELEASE_0_5 {
+            // One unknown verdict would keep a meta node of release 0.4.0 from decoding any of the evidence.
+            let unknown =
+                explanation.destinations.extract_if(.., |d| !d.verdict.is_known_at_level_5());
+            explanation.destinations_omitted += unknown.count();
+        }
         let assumed = Some(Assumed::of(self, &recommendation, &explanation));
+        let [reads, writes] = input.peaks.get(&recommendation.volume).map_or([0.0; 2], |p| p.rates);
+        let is_predicted = recommendation.reason == Reason::Predicted;
         let evidence = Evidence {
             time_ms: self.time_ms,
-            model,
+            model: outlook.and_then(|outlook| outlook.model),
             explanation,
-            before: Some(before),
+            before: Some(self.gauges.before(&recommendation)),
+            period_steps: outlook.and_then(|outlook| outlook.period).filter(|_| is_predicted),
+            relieves_writes: proximity.is_none() && writes > WRITE_SHARE_MIN * (reads + writes),
             proximity,
             assumed,
         };
@@ -233,5 +259,35 @@ pub(crate) fn request(
         destination,
         segments: None,
         primary: targets.first().copied(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_volume_moves_only_for_an_expected_gain_or_to_make_room() {
+        for (reason, current_load, promised_gain_seconds, expected) in [
+            (planner::Reason::Predicted, 0.0, 0.0, true),
+            (planner::Reason::Predicted, 0.0, 5.0, false),
+            (planner::Reason::Predicted, 50.0, 0.0, false),
+            (planner::Reason::MakeRoom, 0.0, 0.0, false),
+        ] {
+            let proposal = Proposal {
+                volume: 0,
+                moves: Vec::new(),
+                bytes: 0,
+                sources: Vec::new(),
+                targets: Vec::new(),
+                reason,
+                explanation: Explanation {
+                    current_load,
+                    promised_gain_seconds,
+                    ..Explanation::default()
+                },
+            };
+            assert_eq!(is_pointless(&proposal), expected, "{proposal:?}");
+        }
     }
 }

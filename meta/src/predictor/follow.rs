@@ -10,13 +10,14 @@ use serde::{Deserialize, Serialize};
 use tidewater_predict::{
     affinity::Affinity,
     balancer::{self, Arrival, Freedom, Proposal, RoundLimits, SUSTAIN, Timeline, is_nearer},
-    planner::Hold,
+    planner::{Hold, Obstacle},
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
     decide::{self, Occasion},
     gauges::Gauges,
+    influence,
     input::{Activity, Input, Sources},
     usage::segments_of,
 };
@@ -53,6 +54,16 @@ pub(crate) struct Proximity {
 pub(super) struct Followed {
     pub(super) proposals: Vec<(Proposal, Proximity)>,
     pub(super) held: Vec<(usize, Hold)>,
+}
+
+impl Followed {
+    pub(super) fn proposals_mut(&mut self) -> impl Iterator<Item = &mut Proposal> {
+        self.proposals.iter_mut().map(|(proposal, _)| proposal)
+    }
+
+    pub(super) fn to_proposals(&self) -> Vec<Proposal> {
+        self.proposals.iter().map(|(proposal, _)| proposal.clone()).collect()
+    }
 }
 
 /// Plans for the readers of the volumes in `input` whose arrival is `wanted`, after the `earlier` proposals.
@@ -185,7 +196,8 @@ fn relieved(
     }
     for row in state.predict.decisions.values().filter(|row| row.status == Status::Started) {
         let decision = &row.recommendation;
-        if decision.reason != Reason::Proximity && elapsed_ms(row.created_ms, wall_ms) < cooldown_ms
+        if decision.reason != Reason::Proximity
+            && elapsed_ms(row.started_ms(), wall_ms) < cooldown_ms
         {
             let servers = decision.sources.iter().filter_map(|&id| input.server_index(id));
             let pairs = servers
@@ -235,13 +247,19 @@ impl Present<'_> {
         };
         // The loads are constant, so one input serves both timelines. They differ only in how soon a move must repay its cost.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
-        let input = self.input(sources, &brief, None);
+        let mut input = self.input(sources, &brief, None);
         let handovers = RoundLimits { migrations: 0, ..policy };
-        let mut found = plan(sources, &input, (&brief, &handovers), &[], |a| a == Arrival::Holder);
-        let earlier: Vec<_> =
-            found.proposals.iter().map(|(proposal, _)| proposal.clone()).collect();
-        let copies = plan(sources, &input, (&long, &policy), &earlier, |a| a == Arrival::Announced);
-        found.proposals.extend(copies.proposals);
+        let plan_all = |input: &Input| {
+            let mut found =
+                plan(sources, input, (&brief, &handovers), &[], |a| a == Arrival::Holder);
+            let earlier = found.to_proposals();
+            let copies =
+                plan(sources, input, (&long, &policy), &earlier, |a| a == Arrival::Announced);
+            found.proposals.extend(copies.proposals);
+            found
+        };
+        let mut found = plan_all(&input);
+        influence::mark(&mut input, found.proposals_mut(), |input| plan_all(input).to_proposals());
         let occasion =
             Occasion { sources, input: &input, gauges: self.gauges, time_ms: sources.wall_ms };
         let command = |(proposal, proximity)| occasion.command(proposal, None, Some(proximity));
@@ -255,7 +273,7 @@ impl Present<'_> {
         sources: &Sources<'_>,
         id: VolumeId,
         reader: &Reader,
-    ) -> Result<Targets, Hold> {
+    ) -> Result<Targets, Obstacle> {
         let usual = decide::policy(&sources.live.read().state, sources.wall_ms);
         let policy = RoundLimits {
             budget_bytes: u64::MAX,
@@ -266,7 +284,7 @@ impl Present<'_> {
         // A requested move need not repay its cost within a time limit, so the length of a step does not matter.
         let timeline = Timeline::reactive(1.0);
         let mut input = self.input(sources, &timeline, Some(id));
-        let volume = input.volumes.binary_search(&id).map_err(|_| Hold::NoDestination)?;
+        let volume = input.volumes.binary_search(&id).map_err(|_| Obstacle::Fixed)?;
         input.cluster.volumes[volume].freedom = Freedom::Free;
         let reader = balancer::Reader {
             volume,

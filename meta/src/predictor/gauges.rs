@@ -9,13 +9,14 @@ use tidewater_proto::ids::{ServerId, VolumeId};
 use super::{
     capacity::{Capacities, Estimate, Observation},
     highs::Highs,
-    ledger::Measured,
+    outcome::Measured,
     usage::{self, Usage},
 };
 use crate::{
     health::load_map::LoadMap,
     state::{
         ClusterState,
+        migration::Reason,
         predict::{DAY_MS, Recommendation},
     },
     telemetry::Frame,
@@ -140,9 +141,12 @@ impl Gauges {
         self.worst(decision, |highs| highs.recent(since_ms))
     }
 
-    /// The worst load of a decision's volume and servers in the last period.
-    pub(super) fn in_period(&self, decision: &Recommendation) -> Measured {
-        self.worst(decision, Highs::in_period)
+    /// The load with which a move that starts now is compared: the present one, or the last period's for a forecast peak.
+    pub(super) fn before(&self, decision: &Recommendation) -> Measured {
+        match decision.reason {
+            Reason::Reactive | Reason::Proximity => self.lately(decision, 3),
+            _ => self.worst(decision, Highs::in_period),
+        }
     }
 
     fn worst(&self, decision: &Recommendation, high: impl Fn(&Highs) -> Option<f32>) -> Measured {

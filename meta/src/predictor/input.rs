@@ -187,7 +187,7 @@ fn cooling_down(state: &ClusterState, wall_ms: u64) -> BTreeSet<SegmentId> {
     let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
     for (_, row) in state.predict.decisions.iter() {
         let decision = &row.recommendation;
-        let age_ms = elapsed_ms(row.created_ms, wall_ms);
+        let age_ms = elapsed_ms(row.started_ms(), wall_ms);
         if row.status == Status::Started
             && age_ms < RECENT_FRAMES * frame_ms
             && decision.is_handover()

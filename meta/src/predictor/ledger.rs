@@ -1,21 +1,26 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Follows each decision through the time for which it promised a gain, and then settles it.
+//! Measures each move from the moment at which it takes effect until its peak has passed, and then settles it.
 //!
 //! Every meta node keeps these measurements, so a new leader can settle the decisions of its predecessor.
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use tidewater_predict::balancer::{HORIZON, overload_cost};
 use tidewater_proto::ids::{SegmentId, ServerId};
 
-use super::{decide::Evidence, gauges::Gauges, usage::requests_at};
+use super::{
+    decide::Evidence,
+    gauges::Gauges,
+    outcome::{Effect, Outcome},
+    undone::{load_if_undone, origins, waiting_if_undone},
+};
 use crate::{
     health::readers::{Reader, Readers},
     state::{
         ClusterState,
-        migration::{Phase, Reason, is_kept, member_on, placement_of},
-        predict::{DecisionRow, Op, Recommendation, SegmentMove, Status},
+        decision::Expiry,
+        migration::{Phase, Reason, is_kept, member_on},
+        predict::{DecisionRow, Op, Recommendation, Status},
         rows::ServerRow,
     },
     telemetry::Frame,
@@ -23,94 +28,43 @@ use crate::{
 
 /// A move succeeds if it prevents this fraction of the overload or the waiting that it was expected to prevent.
 const PAID_SHARE: f64 = 0.2;
-
-/// The worst load of a volume and of a decision's servers during some time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Measured {
-    pub(crate) p99_seconds: Option<f32>,
-    pub(crate) utilisation: Option<f32>,
-}
-
-impl Measured {
-    fn or_worse(self, other: Self) -> Self {
-        let higher = |a: Option<f32>, b| a.into_iter().chain(b).reduce(f32::max);
-        Self {
-            p99_seconds: higher(self.p99_seconds, other.p99_seconds),
-            utilisation: higher(self.utilisation, other.utilisation),
-        }
-    }
-}
-
-/// The measurements over the steps for which a decision promised a gain, stored with it as JSON.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Outcome {
-    /// The volume's measured load at each step of the promise, where observed.
-    pub(crate) actual: Vec<Option<f32>>,
-    /// The overload, or the waiting for round trips, that the old placement would have added under the measured load.
-    pub(crate) realised_gain_seconds: f64,
-    pub(crate) after: Option<Measured>,
-}
+/// Requests that were queued before a move are answered for this long after it, and are not measured.
+const DRAIN_MS: u64 = 2_000;
 
 struct Entry {
     evidence: Evidence,
+    outcome: Outcome,
     /// The sum of the volume's request rates and the number of frames, by step of the promise.
     sums: Vec<(f32, f32)>,
-    realised_gain_seconds: f64,
-    after: Option<Measured>,
+    /// The overload that the move has prevented. A move for proximity can also add some.
+    relief_seconds: f64,
+    /// Whether one of the decision's servers was overloaded after the move.
+    saw_overload: bool,
 }
 
 /// The decisions that are not yet settled, by id.
 #[derive(Default)]
 pub(super) struct Ledger(BTreeMap<u64, Entry>);
 
-/// The change in each server's utilisation if these segments were back on their former servers.
-pub(super) fn load_if_undone<'a>(
+/// When the decision's move took effect, if the state records it.
+pub(super) fn effective_ms(
     state: &ClusterState,
-    frame: &Frame,
-    gauges: &Gauges,
-    origins: impl Iterator<Item = (SegmentId, &'a [ServerId])>,
-) -> BTreeMap<ServerId, f32> {
-    let mut added = BTreeMap::new();
-    for (segment, origin) in origins {
-        let Some((&rates, record)) = frame.segments.get(&segment).zip(state.segment(segment))
-        else {
-            continue;
-        };
-        // A migration's sources stay members, and take writes, until it ends.
-        for (servers, sign) in [(origin, 1.0), (&placement_of(record)[..], -1.0)] {
-            for (rank, server) in servers.iter().enumerate() {
-                let Some(gauge) = gauges.servers.get(server) else { continue };
-                let load = requests_at(rank, rates).utilisation(gauge.estimate.cost);
-                *added.entry(*server).or_default() += sign * load;
-            }
-        }
-    }
-    added
+    row: &DecisionRow,
+    evidence: &Evidence,
+) -> Option<u64> {
+    let Some(id) = row.migration else { return row.course.started.as_ref().map(|act| act.at_ms) };
+    let phase = if evidence.relieves_writes { Phase::Retiring } else { Phase::Probation };
+    state.migrations.get(id)?.entered_ms(phase)
 }
 
-/// The time per second that the volume's present reader would spend on longer round trips without the decision.
-fn waiting_if_undone(
-    state: &ClusterState,
-    frame: &Frame,
-    readers: &Readers,
-    decision: &Recommendation,
-) -> f64 {
-    let Some(Reader { location, .. }) = readers.get(decision.volume) else { return 0.0 };
-    // Without a copy, a handover would still have reached the nearest of the former members.
-    let serving = if decision.is_handover() { 1 } else { usize::MAX };
-    let waiting = |done: &SegmentMove| {
-        let segment = SegmentId { volume: decision.volume, index: done.index };
-        let before =
-            done.source.iter().take(serving).map(|&server| location.distance(server)).min()?;
-        let after = location.distance(state.segment(segment)?.primary_member().server);
-        Some(frame.segments.get(&segment)?.reads * (f64::from(before) - f64::from(after)) / 1e6)
-    };
-    decision.moves.iter().filter_map(waiting).sum()
+/// Whether the decision's migration is being rolled back, or has ended without success.
+pub(super) fn is_abandoned(state: &ClusterState, row: &DecisionRow) -> bool {
+    let migration = row.migration.and_then(|id| state.migrations.get(id));
+    migration.is_some_and(|migration| migration.phase > Phase::Done)
 }
 
 /// Whether the decision moves data towards a host that neither reads the volume nor is expected to.
-fn is_outdated(decision: &Recommendation, readers: &Readers) -> bool {
+fn has_reader_left(decision: &Recommendation, readers: &Readers) -> bool {
     let is_there = |reader: &Reader| reader.locations().any(|at| at.host == decision.host);
     decision.reason == Reason::Proximity && !readers.get(decision.volume).is_some_and(is_there)
 }
@@ -129,6 +83,39 @@ fn has_lost_kept_replica(state: &ClusterState, decision: &Recommendation) -> boo
 }
 
 impl Entry {
+    fn new(row: &DecisionRow) -> Self {
+        let evidence = Evidence::of(row);
+        let sums = vec![(0.0, 0.0); evidence.explanation.forecast.len()];
+        Self {
+            evidence,
+            outcome: Outcome::default(),
+            sums,
+            relief_seconds: 0.0,
+            saw_overload: false,
+        }
+    }
+
+    /// The start of the steps for which the decision promised a gain.
+    fn start_ms(&self) -> u64 {
+        let steps = self.evidence.explanation.first_step.saturating_sub(1);
+        self.evidence.end_of(steps) + self.outcome.delay_ms
+    }
+
+    fn end_ms(&self) -> u64 {
+        self.start_ms() + self.sums.len() as u64 * self.evidence.step_ms()
+    }
+
+    /// Notes when the move took effect, and postpones the promised steps if they began earlier.
+    fn take_effect(&mut self, at_ms: u64) {
+        let late_ms = (at_ms + DRAIN_MS).saturating_sub(self.start_ms());
+        // The quiet time after a missed peak would make any move look good, so the next peak is awaited.
+        let has_missed_peak = 2 * late_ms > self.end_ms() - self.start_ms();
+        let steps = self.evidence.period_steps.filter(|_| has_missed_peak).unwrap_or(1).max(1);
+        self.outcome.delay_ms = late_ms.next_multiple_of(steps as u64 * self.evidence.step_ms());
+        self.outcome.effective_ms = Some(at_ms);
+        self.sums.fill((0.0, 0.0));
+    }
+
     fn record(
         &mut self,
         row: &DecisionRow,
@@ -138,51 +125,146 @@ impl Entry {
         readers: &Readers,
     ) {
         let decision = &row.recommendation;
-        let evidence = &self.evidence;
-        let start_ms = evidence.end_of(evidence.explanation.first_step.saturating_sub(1));
-        let Some(elapsed_ms) = frame.time_ms.checked_sub(start_ms + 1) else { return };
-        let step = (elapsed_ms / evidence.step_ms()) as usize;
-        let steps = self.sums.len();
-        let Some((sum, frames)) = self.sums.get_mut(step) else { return };
-        let volume = frame.volumes.get(&decision.volume);
-        *sum += volume.map_or(0.0, |volume| volume.load.rates.iops() as f32);
-        *frames += 1.0;
-
-        let segment = |index| SegmentId { volume: decision.volume, index };
-        let origins = decision.moves.iter().map(|done| (segment(done.index), &done.source[..]));
-        let gain = if decision.reason == Reason::Proximity {
-            waiting_if_undone(state, frame, readers, decision)
-        } else {
-            let gains =
-                load_if_undone(state, frame, gauges, origins).into_iter().map(|(server, added)| {
-                    let gauge = &gauges.servers[&server];
-                    let [undone, actual] =
-                        [added, 0.0].map(|added| (gauge.explained() + added) / gauge.limit);
-                    f64::from(overload_cost(undone) - overload_cost(actual))
-                });
-            gains.sum()
-        };
-        self.realised_gain_seconds += gain * frame.interval_ms as f64 / 1e3;
-        // The queue that an overload has built needs time to drain.
-        if decision.reason != Reason::Reactive || 2 * step >= steps {
-            self.after = Some(self.after.unwrap_or_default().or_worse(gauges.lately(decision, 1)));
+        let is_started = row.status == Status::Started;
+        // Below feature level 6, the time of a handover is known only from the first frame that follows it.
+        let seen_ms = (is_started && row.migration.is_none()).then_some(frame.time_ms);
+        if self.outcome.effective_ms.is_none()
+            && let Some(at_ms) = effective_ms(state, row, &self.evidence).or(seen_ms)
+        {
+            self.take_effect(at_ms);
+        }
+        if frame.servers.is_empty() || decision.moves.is_empty() {
+            return;
+        }
+        if row.status == Status::Pending {
+            self.outcome.before = Some(gauges.before(decision));
+        }
+        if let Some(at_ms) = self.outcome.effective_ms {
+            let is_due = frame.time_ms >= at_ms + DRAIN_MS + frame.interval_ms
+                && frame.time_ms <= self.end_ms();
+            if !is_due || !is_started || is_abandoned(state, row) {
+                return;
+            }
+            self.measure(decision, state, frame, gauges, readers);
+        }
+        let Some(elapsed_ms) = frame.time_ms.checked_sub(self.start_ms() + 1) else { return };
+        let step = (elapsed_ms / self.evidence.step_ms()) as usize;
+        if let Some((sum, frames)) = self.sums.get_mut(step) {
+            let volume = frame.volumes.get(&decision.volume);
+            *sum += volume.map_or(0.0, |volume| volume.load.rates.iops() as f32);
+            *frames += 1.0;
         }
     }
 
-    fn outcome(&self) -> Outcome {
-        let means = self.sums.iter().map(|&(sum, frames)| (frames > 0.0).then(|| sum / frames));
-        let mut actual: Vec<_> = means.collect();
-        while actual.pop_if(|mean| mean.is_none()).is_some() {}
-        Outcome { actual, realised_gain_seconds: self.realised_gain_seconds, after: self.after }
+    /// Adds a frame in which the move was in effect.
+    fn measure(
+        &mut self,
+        decision: &Recommendation,
+        state: &ClusterState,
+        frame: &Frame,
+        gauges: &Gauges,
+        readers: &Readers,
+    ) {
+        let outcome = &mut self.outcome;
+        let seconds = frame.interval_ms as f64 / 1e3;
+        let added = load_if_undone(state, frame, gauges, origins(state, decision));
+        let mut relief = 0.0;
+        for id in decision.sources.iter().chain(&decision.targets) {
+            let Some(gauge) = gauges.servers.get(id) else { continue };
+            let actual = gauge.explained();
+            let undone = actual + added.get(id).copied().unwrap_or(0.0);
+            relief += overload_cost(undone / gauge.limit) - overload_cost(actual / gauge.limit);
+            outcome.utilisation_if_undone =
+                Some(undone.max(outcome.utilisation_if_undone.unwrap_or(0.0)));
+            self.saw_overload |= gauge.overloaded_ms > 0;
+        }
+        self.relief_seconds += f64::from(relief) * seconds;
+        if decision.reason == Reason::Proximity {
+            outcome.realised_gain_seconds +=
+                waiting_if_undone(state, frame, readers, decision) * seconds;
+        } else {
+            outcome.realised_gain_seconds = self.relief_seconds;
+        }
+        outcome.after =
+            Some(outcome.after.unwrap_or_default().or_worse(gauges.lately(decision, 1)));
+        let first_ms = outcome.measured_ms.map_or(frame.time_ms - frame.interval_ms, |span| span.0);
+        outcome.measured_ms = Some((first_ms, frame.time_ms));
     }
 
-    /// Whether the move achieved enough of its expected gain. `None` if no gain was expected, or under half of the
-    /// steps were observed.
-    fn paid(&self) -> Option<bool> {
+    /// Judges a move that has taken effect.
+    fn effect(&self) -> Effect {
         let observed = self.sums.iter().filter(|(_, frames)| *frames > 0.0).count() as f64;
-        let observed = observed / self.sums.len() as f64;
+        let observed = observed / self.sums.len().max(1) as f64;
         let due = PAID_SHARE * observed * self.evidence.explanation.promised_gain_seconds;
-        (observed >= 0.5 && due > 0.0).then_some(self.realised_gain_seconds >= due)
+        if self.saw_overload && self.relief_seconds < 0.0 {
+            Effect::Harmed
+        } else if observed < 0.5 {
+            Effect::Inconclusive
+        } else if due <= 0.0 {
+            Effect::Harmless
+        } else if self.outcome.realised_gain_seconds < due {
+            Effect::FellShort
+        } else if self.saw_overload {
+            Effect::StillOverloaded
+        } else {
+            Effect::Helped
+        }
+    }
+
+    /// Why a pending decision expires at `time_ms`, if it does.
+    fn expiry(
+        &self,
+        decision: &Recommendation,
+        state: &ClusterState,
+        time_ms: u64,
+        readers: &Readers,
+    ) -> Option<Expiry> {
+        let timeout_ms = HORIZON as u64 * state.predict_settings().interval_ms;
+        let is_unanswered = time_ms.abs_diff(self.evidence.time_ms) >= timeout_ms;
+        state
+            .overtaken(decision, time_ms)
+            .or_else(|| has_reader_left(decision, readers).then_some(Expiry::ReaderLeft))
+            .or(is_unanswered.then_some(Expiry::Unanswered))
+    }
+
+    /// The command that settles the decision, once there is nothing more to measure.
+    fn settlement(
+        &self,
+        row: &DecisionRow,
+        state: &ClusterState,
+        time_ms: u64,
+        readers: &Readers,
+    ) -> Option<Op> {
+        let decision = &row.recommendation;
+        let migration = row.migration.and_then(|id| state.migrations.get(id));
+        let has_moved = self.outcome.effective_ms.is_some();
+        let is_abandoned = is_abandoned(state, row);
+        let mut expiry = None;
+        if row.status == Status::Pending {
+            expiry = Some(self.expiry(decision, state, time_ms, readers)?);
+        } else {
+            // An absolute difference also ends the wait after the clock has stepped back.
+            let decided_ms = self.evidence.time_ms;
+            let has_passed = time_ms.abs_diff(decided_ms) >= self.end_ms() - decided_ms;
+            let is_undone = is_abandoned || has_moved && row.status == Status::Vetoed;
+            if !(has_passed || is_undone) || migration.is_some_and(|m| m.ended_ms().is_none()) {
+                return None;
+            }
+        }
+        let effect = if is_abandoned && !(has_moved && row.status == Status::Vetoed) {
+            Some(Effect::Abandoned)
+        } else {
+            has_moved.then(|| self.effect())
+        };
+        let paid = if migration.is_some_and(|migration| migration.phase == Phase::RolledBack) {
+            (!has_lost_kept_replica(state, decision)).then_some(false)
+        } else {
+            effect.and_then(Effect::paid)
+        };
+        let means = self.sums.iter().map(|&(sum, frames)| (frames > 0.0).then(|| sum / frames));
+        let before = self.outcome.before.filter(|_| effect.is_some());
+        let outcome = Outcome { actual: means.collect(), before, effect, expiry, ..self.outcome };
+        Some(Op::Settle { id: row.id, outcome: serde_json::to_string(&outcome).ok()?, paid })
     }
 }
 
@@ -198,46 +280,20 @@ impl Ledger {
         let decisions = &state.predict.decisions;
         self.0.retain(|id, _| decisions.get(id).is_some_and(|row| row.outcome.is_none()));
         for (&id, row) in decisions.iter().filter(|(_, row)| row.outcome.is_none()) {
-            let entry = self.0.entry(id).or_insert_with(|| {
-                let evidence = Evidence::of(row);
-                let sums = vec![(0.0, 0.0); evidence.explanation.forecast.len()];
-                Entry { evidence, sums, realised_gain_seconds: 0.0, after: None }
-            });
-            if !frame.servers.is_empty() && !row.recommendation.moves.is_empty() {
-                entry.record(row, state, frame, gauges, readers);
-            }
+            let entry = self.0.entry(id).or_insert_with(|| Entry::new(row));
+            entry.record(row, state, frame, gauges, readers);
         }
     }
 
-    /// The commands that settle the decisions whose promised steps and migration are over.
+    /// The commands that settle the decisions whose measurement is over, and expire those that cannot be approved.
     pub(super) fn settlements(
         &self,
         state: &ClusterState,
         time_ms: u64,
         readers: &Readers,
     ) -> Vec<Op> {
-        let settle = |(&id, entry): (&u64, &Entry)| {
-            let row = state.predict.decisions.get(&id)?;
-            let promise = &entry.evidence.explanation;
-            let migration = row.migration.and_then(|id| state.migrations.get(id));
-            let steps = (promise.first_step + promise.forecast.len()).saturating_sub(1);
-            let wait_ms = match row.status {
-                Status::Pending if is_outdated(&row.recommendation, readers) => 0,
-                Status::Pending => HORIZON as u64 * state.predict_settings().interval_ms,
-                _ => steps as u64 * entry.evidence.step_ms(),
-            };
-            let is_rolled_back = migration.is_some_and(|m| m.phase == Phase::RolledBack);
-            if time_ms.abs_diff(entry.evidence.time_ms) < wait_ms && !is_rolled_back
-                || migration.is_some_and(|migration| migration.ended_ms().is_none())
-            {
-                return None;
-            }
-            let paid = if is_rolled_back {
-                (!has_lost_kept_replica(state, &row.recommendation)).then_some(false)
-            } else {
-                entry.paid()
-            };
-            Some(Op::Settle { id, outcome: serde_json::to_string(&entry.outcome()).ok()?, paid })
+        let settle = |(id, entry): (&u64, &Entry)| {
+            entry.settlement(state.predict.decisions.get(id)?, state, time_ms, readers)
         };
         self.0.iter().filter_map(settle).collect()
     }

@@ -13,6 +13,9 @@
 //! | `device`, `capacity`, `fit` | what each server can sustain |
 //! | `strain` | lasting saturation and SLO violations, for `health` |
 //! | `ledger`, `tally` | the gain of each decision, and of each day |
+//! | `undone`, `outcome` | the load without a move, and the stored result |
+//! | `account`, `wording` | a decision as users see it |
+//! | `influence` | what the affinity scores changed in a round |
 //! | `sample` | averages telemetry frames into steps |
 //! | `models`, `profile` | the series and traits of each volume and program |
 //! | `training` | the CPU limit on training |
@@ -27,6 +30,7 @@
 //! | `assumed` | the inputs of a decision that were not measured |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
+pub(crate) mod account;
 mod assumed;
 pub(crate) mod capacity;
 mod curves;
@@ -36,14 +40,16 @@ mod fit;
 pub(crate) mod follow;
 mod gauges;
 mod highs;
+mod influence;
 pub(crate) mod inline;
 pub(crate) mod input;
 pub(crate) mod isolation;
-pub(crate) mod ledger;
+mod ledger;
 pub(crate) mod locality;
 mod memory;
 pub(crate) mod models;
 pub(crate) mod monitor;
+mod outcome;
 pub(crate) mod outlook;
 mod profile;
 mod published;
@@ -56,8 +62,10 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod training;
+mod undone;
 mod usage;
 mod warm;
+mod wording;
 
 use std::{
     collections::BTreeMap,
@@ -73,7 +81,13 @@ use tidewater_proto::{
 use self::{
     curves::Curves, models::Models, monitor::Monitor, published::Published, schedule::Schedule,
 };
-use crate::{fleet::Millis, state::predict::INTERVALS_MS, sync::lock, telemetry::Estimates};
+use crate::{
+    fleet::Millis,
+    predict::affinity::Affinity,
+    state::{ClusterState, predict::INTERVALS_MS},
+    sync::lock,
+    telemetry::Estimates,
+};
 
 pub(crate) use self::tasks::{Loops, run};
 
@@ -105,12 +119,41 @@ impl Default for Predictor {
 impl Predictor {
     /// The volume's Data Affinity Score from 0 to 100, if it has had load.
     pub(crate) fn volume_score(&self, volume: VolumeId) -> Option<f64> {
-        lock(&self.published).volumes.get(&volume).map(|(terms, _)| terms.score().into())
+        self.affinity(volume).map(|terms| terms.score().into())
     }
 
     /// The program's Data Affinity Score from 0 to 100, if it has had load.
     pub(crate) fn program_score(&self, program: &str) -> Option<f64> {
         lock(&self.published).programs.get(program).map(|&score| score.into())
+    }
+
+    /// The terms of the volume's score, if it has had load.
+    pub(crate) fn affinity(&self, volume: VolumeId) -> Option<Affinity> {
+        lock(&self.published).volumes.get(&volume).map(|(terms, _)| *terms)
+    }
+
+    /// The score of each volume that has had load.
+    pub(crate) fn volume_scores(&self) -> BTreeMap<VolumeId, f64> {
+        let published = lock(&self.published);
+        published.volumes.iter().map(|(&id, (terms, _))| (id, terms.score().into())).collect()
+    }
+
+    /// The score of each program that has had load.
+    pub(crate) fn program_scores(&self) -> BTreeMap<String, f32> {
+        lock(&self.published).programs.clone()
+    }
+
+    /// The score by which tiering weighs the volume: that of its program, which is then named, or else its own.
+    pub(crate) fn tier_score<'a>(
+        &self,
+        state: &'a ClusterState,
+        volume: VolumeId,
+    ) -> Option<(f32, Option<&'a String>)> {
+        let program = state.tier_program(volume);
+        match program.and_then(|name| self.program_score(name)) {
+            Some(score) => Some((score as f32, program)),
+            None => Some((self.affinity(volume)?.score(), None)),
+        }
     }
 
     /// The time until the volume's next forecast peak: zero during a peak, and `None` if none is in sight.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tidewater_predict::{
     affinity::Affinity,
     balancer::{self, Outlook, RoundLimits, Timeline},
-    planner::Hold,
+    planner::Obstacle,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
 
@@ -15,6 +15,7 @@ use super::{
     decide::{self, Occasion},
     follow::{Present, Targets},
     gauges::{Gauge, Gauges},
+    influence,
     input::{Activity, Input, Sources},
     ledger::Ledger,
     strain::Strain,
@@ -90,7 +91,7 @@ impl Monitor {
         frame: &Frame,
         volume: VolumeId,
         reader: &Reader,
-    ) -> Result<Targets, Hold> {
+    ) -> Result<Targets, Obstacle> {
         let affinity = &|_| Affinity::default();
         Present { frames: &[frame], forecast: &self.forecast, gauges: &self.gauges, affinity }
             .requested(sources, volume, reader)
@@ -144,7 +145,9 @@ impl Monitor {
             for segment in input.cluster.volumes.iter_mut().flat_map(|v| &mut v.segments) {
                 segment.fixed |= !overloaded[segment.members[0] as usize];
             }
-            let proposals = balancer::plan(&input.cluster, &timeline, &policy).proposals;
+            let plan = |input: &Input| balancer::plan(&input.cluster, &timeline, &policy).proposals;
+            let mut proposals = plan(&input);
+            influence::mark(&mut input, proposals.iter_mut(), plan);
             let occasion =
                 Occasion { sources, input: &input, gauges: &self.gauges, time_ms: frame.time_ms };
             reaction

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use tidewater_predict::balancer::{HORIZON, SUSTAIN};
+use tidewater_proto::numeric::{Rank, percentile};
 
 use super::models::{Models, VolumeModel};
 use crate::predict::{
     affinity::{Affinity, HeatScale, program_score},
-    forecast::{Engine, INDICATORS, Model, SeriesKey},
+    forecast::{Engine, INDICATORS, Model, SeriesKey, View},
     planner::{Demand, Hold},
 };
 
@@ -16,6 +17,8 @@ use crate::predict::{
 const QUIET_STEPS: usize = 288;
 /// A peak is at least this multiple of the quiet level.
 const PEAK_FACTOR: f32 = 2.0;
+/// A period is shown as a rhythm if the load in its busiest phase is this multiple of that in its quietest.
+const RHYTHM_FACTOR: f32 = 1.25;
 
 /// What is expected of one volume.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ pub(crate) struct Outlook {
     pub(crate) peak_step: Option<usize>,
     /// The period in steps of the busier of reads and writes.
     pub(crate) period: Option<usize>,
+    /// That period, if it is a [`rhythm`].
+    pub(crate) rhythm: Option<usize>,
     /// The leading model of that series at [`Models::REPORTED_HORIZON`].
     pub(crate) model: Option<Model>,
     /// The busiest segments with their expected shares of the requests.
@@ -40,6 +45,21 @@ pub(crate) struct Outlook {
 pub(crate) fn series_peak(engine: &Engine, key: SeriesKey) -> f32 {
     let Some(view) = engine.view(key) else { return 0.0 };
     engine.config().horizons.iter().map(|&steps| view.forecast(steps).p50).fold(0.0, f32::max)
+}
+
+/// The period of a series, unless its swing is negligible. Even the jitter of a constant load can repeat.
+pub(crate) fn rhythm(view: &View<'_>) -> Option<usize> {
+    view.period().filter(|&period| has_swing(&view.history(3 * period), period))
+}
+
+fn has_swing(history: &[Option<f32>], period: usize) -> bool {
+    let typical = (0..period).filter_map(|phase| {
+        let cycles = history.iter().skip(phase).step_by(period);
+        percentile(&mut cycles.flatten().copied().collect::<Vec<_>>(), 50.0, Rank::Interpolated)
+    });
+    let (low, high) =
+        typical.fold((f32::MAX, 0.0), |(low, high), load| (load.min(low), load.max(high)));
+    high > RHYTHM_FACTOR * low
 }
 
 impl Models {
@@ -120,6 +140,7 @@ fn outlook(engine: &Engine, volume: &VolumeModel) -> Outlook {
     outlook.demand = outlook.parts[0].combined(&outlook.parts[1], 1.0);
     let busier = if profile.write_fraction() > 0.5 { &writes } else { &reads };
     outlook.period = busier.period();
+    outlook.rhythm = rhythm(busier);
     outlook.model = Some(busier.leader(Models::REPORTED_HORIZON));
     if let Some(regimes) = busier.regimes(Models::REPORTED_HORIZON) {
         outlook.affinity.persistence = 1.0 - regimes.idle;
@@ -144,4 +165,19 @@ fn peak_step(demand: &Demand, mut levels: Vec<f32>) -> Option<usize> {
     let peak = demand.peak();
     let is_high = |step: &usize| demand.at(*step).p50 >= f32::midpoint(quiet, peak);
     (0..=HORIZON).find(is_high).filter(|_| peak >= (PEAK_FACTOR * quiet).max(1.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_repeating_jitter_of_a_constant_load_is_no_rhythm() {
+        for (high, expected) in [(103.0, false), (150.0, true)] {
+            let load = |step| Some(if step % 24 == 5 { high } else { 100.0 });
+            let mut history: Vec<_> = (0..72).map(load).collect();
+            history[0] = Some(0.0);
+            assert_eq!(has_swing(&history, 24), expected);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! The scores and peaks that other tasks read without waiting for the models.
+//! The scores and peaks that other tasks read without waiting for the models. Every displayed score comes from here.
 
 use std::{
     collections::BTreeMap,

@@ -14,6 +14,7 @@ use super::{
     decide::{self, Occasion},
     follow::{self, Followed},
     gauges::{Gauge, Gauges},
+    influence,
     input::{Activity, Input, Sources},
     models::{Models, VolumeModel},
     profile::Recent,
@@ -64,13 +65,22 @@ impl Round {
             let periods = models.volumes.values().filter_map(|volume| volume.outlook.period);
             Timeline::predictive(step_seconds, models.series.engine.config().day, periods)
         };
-        let input = Input::build(sources, gauges, ids, |id| {
+        let mut input = Input::build(sources, gauges, ids, |id| {
             Some(activity(models, models.volumes.get(&id)?, &timeline))
         });
         let (plan, followed) = if let Some(policy) = policy {
-            let plan = balancer::plan(&input.cluster, &timeline, &policy);
-            let followed =
-                follow::plan(sources, &input, (&timeline, &policy), &plan.proposals, |_| true);
+            let plan_all = |input: &Input| {
+                let plan = balancer::plan(&input.cluster, &timeline, &policy);
+                let followed =
+                    follow::plan(sources, input, (&timeline, &policy), &plan.proposals, |_| true);
+                (plan, followed)
+            };
+            let (mut plan, mut followed) = plan_all(&input);
+            let proposals = plan.proposals.iter_mut().chain(followed.proposals_mut());
+            influence::mark(&mut input, proposals, |input| {
+                let (plan, followed) = plan_all(input);
+                [plan.proposals, followed.to_proposals()].concat()
+            });
             (plan, followed)
         } else {
             let servers = balancer::outlook(&input.cluster, &timeline);
@@ -92,7 +102,7 @@ impl Round {
         let occasion = Occasion { sources, input: &self.input, gauges, time_ms: models.time_ms };
         let command = |(proposal, proximity): (balancer::Proposal, _)| {
             let volume = models.volumes.get(&self.input.volumes[proposal.volume]);
-            occasion.command(proposal, volume.and_then(|volume| volume.outlook.model), proximity)
+            occasion.command(proposal, volume.map(|volume| &volume.outlook), proximity)
         };
         let reliefs = self.plan.proposals.drain(..).map(|proposal| (proposal, None));
         let approaches =

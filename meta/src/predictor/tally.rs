@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{SegmentId, ServerId};
 
-use super::{gauges::Gauges, ledger::load_if_undone};
+use super::{gauges::Gauges, undone::load_if_undone};
 use crate::{
     health::load_map::LoadMap,
     state::{

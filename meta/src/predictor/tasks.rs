@@ -241,7 +241,8 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
     lock(&predictor.schedule).measure(&utilisations, loops.consensus.now());
     let readers = Arc::clone(&loops.fleet.overview().forecasts.readers);
     let local = frame.volumes.keys().filter_map(|&id| Some((id, frame.local_reads(&readers, id)?)));
-    *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect() };
+    let scores = predictor.volume_scores();
+    *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect(), scores };
     loops.warnings.set(Finding::NodeSaturated, monitor.strain.saturated());
     loops
         .warnings

@@ -285,12 +285,10 @@ async fn report_tiers(
     let readers = std::sync::Arc::clone(&fleet.overview().forecasts.readers);
     let acts = matches!(view.state.predict_settings().mode, Mode::Auto | Mode::Approve);
     let advise = |volume: VolumeId| {
-        let program = view.state.tier_program(volume);
-        let score = program.and_then(|program| predictor.program_score(program));
-        let score = score.or_else(|| predictor.volume_score(volume));
+        let score = predictor.tier_score(&view.state, volume).map(|(score, _)| score);
         // Treat a program that is about to arrive near this server like an imminent peak, so that its working set is promoted.
         let arrival = (acts && readers.is_awaited(volume, server)).then_some(Duration::ZERO);
-        (score.map(|score| score as f32), arrival.or_else(|| predictor.next_peak(volume)))
+        (score, arrival.or_else(|| predictor.next_peak(volume)))
     };
     let mut reports = lock(tiering);
     reports.record(report);

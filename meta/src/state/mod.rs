@@ -7,6 +7,7 @@ pub(crate) mod backup;
 pub(crate) mod certificates;
 pub(crate) mod clients;
 pub(crate) mod command;
+pub(crate) mod decision;
 pub(crate) mod domains;
 pub(crate) mod erasure;
 pub(crate) mod failover;

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     ClusterState,
+    decision::Course,
     migration::{Reason, Start},
     named::named,
     rows::is_default,
@@ -261,6 +262,8 @@ pub(crate) struct DecisionRow {
     /// The measured outcome as JSON, once the decision is settled.
     pub(crate) outcome: Option<String>,
     pub(crate) paid: Option<bool>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) course: Course,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

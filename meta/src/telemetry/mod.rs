@@ -63,6 +63,8 @@ pub(crate) struct Estimates {
     pub(crate) utilisations: BTreeMap<ServerId, f32>,
     /// The share of each volume's reads that the servers nearest to its reader answered.
     pub(crate) local_reads: BTreeMap<VolumeId, f64>,
+    /// The Data Affinity Score of each volume that has had load.
+    pub(crate) scores: BTreeMap<VolumeId, f64>,
 }
 
 /// Returns the newest [`Estimates`].

@@ -1,9 +1,9 @@
 //! `tidewater decision`.
 
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::gain_text};
 
-use super::{cell, mark, percent};
+use super::{cell, percent};
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
@@ -12,7 +12,7 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// List the last 1,000 decisions with their gain, and the p99 latency and server load before and after
+    /// List the last 1,000 decisions with their result, and the p99 latency and server load before and after
     List {
         /// Only decisions about this volume
         #[arg(long)]
@@ -23,7 +23,7 @@ pub(crate) enum Verb {
         /// Decision id
         id: u64,
     },
-    /// Drop a pending decision, or undo a started one; starts the volume's cooldown
+    /// Drop a pending decision, or undo a handover or an unfinished copy; starts the volume's cooldown
     Veto {
         /// Decision id
         id: u64,
@@ -69,6 +69,9 @@ pub(super) struct View {
     promised_gain_seconds: f64,
     realised_gain_seconds: Option<f64>,
     paid: Option<bool>,
+    result: String,
+    effective_ms: Option<u64>,
+    can_undo: bool,
     action: String,
     segments: u32,
     before: MeasuredView,
@@ -85,26 +88,6 @@ struct ProximityView {
     arrival: String,
     before_seconds: f64,
     after_seconds: f64,
-}
-
-impl View {
-    /// Describes the change of distance, if that is the reason for the decision.
-    pub(super) fn approach(&self, assumed: &rpc::AssumedInputs) -> Option<String> {
-        let ProximityView { host, arrival, before_seconds, after_seconds } =
-            self.proximity.as_ref()?;
-        let role = match arrival.as_str() {
-            "announced" => "to which the program is moving",
-            "standby" => "which runs the program's standby",
-            _ => "which reads the volume",
-        };
-        let [before, after] = [before_seconds, after_seconds].map(|seconds| seconds * 1e3);
-        Some(format!(
-            "round trip from host {}, {role}: {before:.2} ms{} -> {after:.2} ms{}",
-            cell(Some(host)),
-            mark(assumed.round_trip_before),
-            mark(assumed.round_trip_after)
-        ))
-    }
 }
 
 /// The worst load that was measured on one side of a decision.
@@ -164,6 +147,9 @@ impl From<rpc::Decision> for View {
             promised_gain_seconds: d.promised_gain_seconds,
             realised_gain_seconds: d.realised_gain_seconds,
             paid: d.paid,
+            result: d.result,
+            effective_ms: d.effective_ms,
+            can_undo: d.can_undo,
             action: d.action,
             segments: d.segments,
             before: d.before.into(),
@@ -184,21 +170,19 @@ item! {
     "Decision" for View, |self, sizes|
     name: self.id;
     let state = self.migration_state.as_deref().unwrap_or("ended");
+    let is_undone = self.state == "vetoed" && self.effective_ms.is_some();
     "ID" => self.id,
     "VOLUME" => self.volume,
-    "STATE" => self.state,
+    "STATE" => if is_undone { "vetoed (undone)" } else { &self.state },
     "REASON" => self.reason,
     "FROM" => servers(&self.sources),
     "TO" => servers(&self.targets),
     "SIZE" => sizes.show(self.bytes),
     "CREATED" => self.created,
     "MIGRATION" => cell(self.migration.map(|id| format!("{id} ({state})"))),
-    "PROMISED" => format!("{:.1}s", self.promised_gain_seconds),
-    "REALISED" => cell(
-        self.realised_gain_seconds
-            .map(|seconds| format!("{seconds:.1}s").replace("-0.0", "0.0")),
-    ),
-    "PAID" => cell(self.paid.map(|paid| if paid { "yes" } else { "no" })),
+    "RESULT" => cell(Some(&self.result)),
+    "EXPECTED GAIN" => cell((self.promised_gain_seconds > 0.0).then(|| gain_text(self.promised_gain_seconds))),
+    "MEASURED GAIN" => cell(self.realised_gain_seconds.map(gain_text)),
     "ACTION" => cell(Some(&self.action)),
     "SEGMENTS" => self.segments,
     "P99" => change(self.before.p99_seconds, self.after.p99_seconds, milliseconds),

@@ -12,7 +12,7 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// Show a decision's moves, inputs and score, why each other destination lost, and its measured outcome
+    /// Show why a decision was made, why each other server lost, and whether the move helped
     Decision {
         /// Decision id
         id: u64,
@@ -22,9 +22,7 @@ pub(crate) enum Verb {
 pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Result<(), Failure> {
     let mut found = context.cluster.get_decision(decision::request(id)).await?;
     let explanation = found.explanation.take().unwrap_or_default();
-    let peak_ms = found.peak_ms;
     let assumed = explanation.assumed.clone().unwrap_or_default();
-    let is_source_assumed = found.sources.iter().any(|id| assumed.capacities.contains(id));
     let step = |point: &rpc::ForecastPoint| StepView { band: point.into(), actual: point.actual };
     let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
         let is_assumed = assumed.capacities.iter().any(|id| server == format!("s{id}"));
@@ -33,11 +31,18 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     let moves = std::mem::take(&mut found.moves).into_iter();
     let moves =
         moves.map(|rpc::SegmentMove { index, source, target }| MoveView { index, source, target });
+    let history = explanation.history.into_iter();
+    let history = history.map(|rpc::DecisionStep { time_ms, text }| HistoryView { time_ms, text });
     let is_handover = found.action == "handover";
     let view = View {
         moves: moves.collect(),
         assumed: explanation.assumed.as_ref().map(assumed_inputs),
         decision: found.into(),
+        why: explanation.why,
+        outcome: explanation.outcome,
+        score_effect: explanation.score_effect,
+        history: history.collect(),
+        assessed_segment: explanation.assessed_segment,
         affinity: explanation.affinity.into(),
         room_for: Some(explanation.room_for).filter(|name| !name.is_empty()),
         model: explanation.model,
@@ -53,10 +58,10 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     if context.output.format != Format::Table {
         return Ok(());
     }
+    line(&format!("\nwhy: {}", cell(Some(&view.why))))?;
+    line(&format!("outcome: {}", cell(Some(&view.outcome))))?;
+    line(&format!("affinity score: {}. {}", view.affinity.describe(), view.score_effect))?;
     line("")?;
-    let whose = view.room_for.as_ref().map(|name| format!(" of volume {name}")).unwrap_or_default();
-    let overload = || format!("overload{whose} expected from {}", time(peak_ms));
-    line(&view.decision.approach(&assumed).unwrap_or_else(overload))?;
     if !is_handover {
         let duration = span(view.expected_duration_ms);
         line(&format!(
@@ -65,24 +70,23 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
         ))?;
     }
     line(&format!("load {:.0} requests/s, forecast by model {}", view.current_load, view.model))?;
-    let utilization = percent(view.source_utilization);
-    line(&format!("source utilization {utilization}{} without the move", mark(is_source_assumed)))?;
     if let Some(seconds) = view.slo_p99_seconds {
         line(&format!("SLO p99 {} ms", (seconds * 1e6).round() / 1e3))?;
     }
-    line(&format!("affinity score {}", view.affinity.describe()))?;
     match view.assumed.as_deref() {
         None => line("assumed inputs: not recorded")?,
         Some([]) => line("assumed inputs: none")?,
         Some(inputs) => line(&format!("assumed inputs: {}", inputs.join("; ")))?,
     }
+    top_rows(context, &view.history, "steps")?;
     top_rows(context, &view.moves, "segments")?;
-    line("")?;
+    let segment = view.assessed_segment.map(|index| format!(" for segment {index}"));
+    line(&format!("\nservers considered{}:", segment.unwrap_or_default()))?;
     context.output.list(&view.destinations)?;
     if view.destinations_omitted > 0 {
         line(&format!("and {} that ranked lower", counted(view.destinations_omitted, "server")))?;
     }
-    line("")?;
+    line("\nrequests per second of the volume, as forecast and as measured:")?;
     context.output.list(&view.forecast)
 }
 
@@ -103,6 +107,10 @@ fn assumed_inputs(assumed: &rpc::AssumedInputs) -> Vec<String> {
 struct View {
     #[serde(flatten)]
     decision: decision::View,
+    why: String,
+    outcome: String,
+    score_effect: String,
+    history: Vec<HistoryView>,
     affinity: AffinityView,
     room_for: Option<String>,
     model: String,
@@ -111,6 +119,7 @@ struct View {
     source_utilization: f64,
     expected_duration_ms: u64,
     forecast: Vec<StepView>,
+    assessed_segment: Option<u32>,
     destinations: Vec<DestinationView>,
     destinations_omitted: u32,
     moves: Vec<MoveView>,
@@ -129,6 +138,20 @@ impl Item for View {
     fn cells(&self, sizes: Sizes) -> Vec<String> {
         self.decision.cells(sizes)
     }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct HistoryView {
+    time_ms: u64,
+    text: String,
+}
+
+item! {
+    "DecisionStep" for HistoryView, |self, _|
+    name: time(self.time_ms);
+    "TIME" => self.name(),
+    "STEP" => cell(Some(&self.text)),
 }
 
 /// A segment's servers before and after, with the primary first.

@@ -51,7 +51,7 @@ pub(crate) enum Verb {
     Status,
     /// Sum up the last days: overloads prevented, bytes moved and the highest forecast load
     Report(report::Args),
-    /// Chart a volume's load and its forecast
+    /// Chart a volume's load and its forecast, and explain its Data Affinity Score
     Show(show::Args),
     /// Show which model leads each series, and its error
     Models(models::Args),

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 use tidewater_base::chart;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
-use super::{AffinityView, BandView, cell, span};
+use super::{AffinityView, BandView, ROWS_MAX, cell, span};
 use crate::{
     commands::Context,
     failure::Failure,
@@ -40,14 +40,20 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         history: load.history.iter().map(point).collect(),
         forecast: load.forecast.iter().map(BandView::from).collect(),
         series: load.series.iter().map(series).collect(),
+        decisions_changed: load.decisions_changed.clone(),
+        tier_effect: load.tier_effect.clone(),
     };
     context.output.one(&view)?;
     if context.output.format != Format::Table {
         return Ok(());
     }
+    if view.summary.is_scored {
+        line(&format!("\nscore and placement: {}", placement_effect(&view.decisions_changed)))?;
+        line(&format!("score and tiers: {}", cell(Some(&view.tier_effect))))?;
+    }
     if load.history.is_empty() {
         return line(&format!(
-            "\nno load has been measured; one sample is taken every {}",
+            "\nthere is no forecast yet; it needs a whole interval of {} with load",
             span(load.interval_ms)
         ));
     }
@@ -55,6 +61,18 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     chart::draw(&load, CHART_COLUMNS, CHART_ROWS).iter().try_for_each(|row| line(row))?;
     line("")?;
     context.output.list(&view.series)
+}
+
+fn placement_effect(decisions: &[u64]) -> String {
+    let newest = decisions.iter().rev().take(ROWS_MAX).map(u64::to_string).collect::<Vec<_>>();
+    match decisions.len() {
+        0 => "it has changed no decision about this volume".to_owned(),
+        count => format!(
+            "it has changed {}, newest first: {}",
+            counted(count, "decision"),
+            newest.join(", ")
+        ),
+    }
 }
 
 /// In table output, prints why the planner leaves the volume in place, if there is a reason.
@@ -76,6 +94,8 @@ pub(crate) async fn show_hold(context: &Context, volume: String) -> Result<(), F
 pub(super) struct ScoreView {
     volume: String,
     program: String,
+    #[serde(skip)]
+    is_scored: bool,
     score: f32,
     affinity: AffinityView,
     load: f32,
@@ -93,6 +113,7 @@ impl From<rpc::VolumeScore> for ScoreView {
         Self {
             volume: score.volume,
             program: score.program,
+            is_scored: score.affinity.is_some(),
             score: affinity.score,
             affinity,
             load: score.load,
@@ -111,14 +132,14 @@ item! {
     name: self.volume;
     "VOLUME" => self.volume,
     "PROGRAM" => cell(Some(&self.program)),
-    "SCORE" => format!("{:.0}", self.score),
+    "AFFINITY" => cell(self.is_scored.then(|| format!("{:.0}", self.score))),
     "IOPS" => format!("{:.0}", self.load),
     "PEAK IOPS" => format!("{:.0}", self.peak_load),
     "NEXT PEAK" => cell(self.next_peak_ms.map(|ms| time(ms / 1_000 * 1_000))),
     "PERIOD" => cell(self.period_ms.map(span)),
     "MODEL" => self.model,
-    "STRIKES" => self.strikes,
-    "HELD" => cell(Some(&self.hold)),
+    "FAILED COPIES" => self.strikes,
+    "NOT MOVED BECAUSE" => cell(Some(&self.hold)),
 }
 
 #[derive(Serialize)]
@@ -130,6 +151,8 @@ struct ForecastView {
     history: Vec<PointView>,
     forecast: Vec<BandView>,
     series: Vec<SeriesView>,
+    decisions_changed: Vec<u64>,
+    tier_effect: String,
 }
 
 #[derive(Serialize)]
@@ -149,7 +172,9 @@ impl Item for ForecastView {
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
         let mut cells = self.summary.cells(sizes);
-        cells[2] = self.summary.affinity.describe();
+        if self.summary.is_scored {
+            cells[2] = self.summary.affinity.describe();
+        }
         cells
     }
 }

@@ -244,5 +244,5 @@ item! {
     "ProgramScore" for ProgramView, |self, _|
     name: self.program;
     "PROGRAM" => cell(Some(&self.program)),
-    "SCORE" => format!("{:.0}", self.score),
+    "AFFINITY" => format!("{:.0}", self.score),
 }

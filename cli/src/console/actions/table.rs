@@ -221,7 +221,7 @@ fn operations() -> Vec<Action> {
         action(
             "decision veto",
             "Veto decision",
-            "A pending move is dropped, and a started one is undone.",
+            "A pending move is dropped. A handover or an unfinished copy is undone.",
             decision(),
         ),
         action(

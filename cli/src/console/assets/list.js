@@ -57,7 +57,7 @@ function table(list, wanted, page) {
   const rows = page.items.map((row) =>
     element(
       "tr",
-      {},
+      { "data-key": list.identity?.(row) },
       ...list.columns.map(({ title, cell, style }) =>
         element("td", { class: style, "data-title": typeof title === "string" && title }, cell(row)),
       ),

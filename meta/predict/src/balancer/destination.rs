@@ -3,7 +3,7 @@
 use super::{
     Goal, Members,
     draft::{Draft, Key, shares_on},
-    handover::{DISTANCE_PENALTY, LOAD_PENALTY},
+    merit::{Merit, VISIBLE},
     overload::Overload,
     table::highest,
 };
@@ -17,8 +17,6 @@ pub(super) const ALTERNATIVES_MAX: usize = 16;
 const NET_SHARE_MIN: f32 = 0.5;
 /// A move for relief may reduce the number of servers that hold a volume only if the destination is this many times faster.
 const FASTER: f32 = 2.0;
-/// The share of its rank that a server loses if it holds every segment of the volume.
-const CROWDING_PENALTY: f32 = 0.1;
 
 /// Why a replica moves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,42 +100,50 @@ impl Search<'_> {
     fn weigh(&self, offer: &mut Offer) -> Option<CandidateVerdict> {
         let (relief, harm) = self.draft.effect(self.key, &offer.to, self.goal.weights());
         offer.gain = relief - harm;
+        let has_headroom = offer.utilisation <= self.draft.table.limit(offer.server);
         let fits = match self.purpose {
-            Purpose::Eviction => offer.utilisation <= self.draft.table.limit(offer.server),
+            Purpose::Eviction => has_headroom,
             _ => offer.gain > NET_SHARE_MIN * relief,
         };
+        if !fits && has_headroom {
+            return Some(CandidateVerdict::LessGain);
+        }
         (!fits || self.draft.backfires(self.key, &offer.to, self.source, self.goal))
             .then_some(CandidateVerdict::NoHeadroom)
     }
 
-    fn distance(&self, offer: &Offer) -> f32 {
+    fn merit(&self, offer: &Offer) -> Merit {
+        let volume = self.key.volume();
         let leads = offer.to[0] as usize == offer.server;
-        if leads { self.draft.distance(self.key.volume(), offer.server) } else { 0.0 }
+        let held = self.draft.replicas_on(volume, offer.server);
+        Merit {
+            gain: offer.gain,
+            distance: if leads { self.draft.distance(volume, offer.server) } else { 0.0 },
+            utilisation: offer.utilisation,
+            crowding: held as f32 / self.draft.volume(self.key).segments.len() as f32,
+        }
     }
 
     fn rank(&self, offer: &Offer) -> f32 {
-        let held = self.draft.replicas_on(self.key.volume(), offer.server);
-        let crowding = held as f32 / self.draft.volume(self.key).segments.len() as f32;
-        let penalty = DISTANCE_PENALTY * self.distance(offer)
-            + LOAD_PENALTY * offer.utilisation.min(1.0)
-            + CROWDING_PENALTY * crowding;
-        offer.gain - penalty * offer.gain.abs().max(1e-6)
+        offer.gain - self.merit(offer).penalty() * offer.gain.abs().max(1e-6)
     }
 
     /// Lists the chosen server, then the closest alternatives with the reason why each lost.
     pub(super) fn explain(&self, offers: &[Offer]) -> Vec<Destination> {
         let Some(winner) = chosen(offers) else { return Vec::new() };
         let verdict = |offer: &Offer| match offer.obstacle {
+            // Of many equally loaded servers, only the first are finalists.
+            Some(CandidateVerdict::LessHeadroom)
+                if offer.utilisation < winner.utilisation + VISIBLE =>
+            {
+                CandidateVerdict::Tied
+            }
             Some(obstacle) => obstacle,
             None if offer.server == winner.server => {
                 let leads = winner.to[0] as usize == winner.server;
                 if leads { CandidateVerdict::Primary } else { CandidateVerdict::Secondary }
             }
-            None if offer.gain < winner.gain || offer.utilisation > winner.utilisation + 0.01 => {
-                CandidateVerdict::LessHeadroom
-            }
-            None if self.distance(offer) > self.distance(&winner) => CandidateVerdict::Farther,
-            None => CandidateVerdict::Tied,
+            None => self.merit(offer).lost_to(&self.merit(&winner)),
         };
         let entry = |offer: &Offer| Destination {
             server: self.draft.cluster().servers[offer.server].name.clone(),

@@ -5,6 +5,7 @@ use std::collections::BinaryHeap;
 use super::{
     Freedom, Goal, Members,
     draft::{Draft, Key},
+    merit::Merit,
     overload::Overload,
     table::highest,
     timeline::MARGIN_STEPS,
@@ -25,15 +26,11 @@ const RELIEF_MIN: f32 = 0.1;
 const GAIN_ENOUGH: f32 = 1.0;
 /// The number of a server's busiest primaries that are considered.
 const CANDIDATES_MAX: usize = 1_024;
-/// The share of its rank that the most distant server loses.
-pub(super) const DISTANCE_PENALTY: f32 = 0.2;
-/// The share of its rank that the busiest server loses. Breaks ties between servers that can take the load at no cost.
-pub(super) const LOAD_PENALTY: f32 = 0.1;
 
 /// The best handover of one segment.
 struct Offer {
     to: Members,
-    gain: f32,
+    merit: Merit,
     rank: f32,
 }
 
@@ -60,12 +57,12 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
             queue.push((offer.rank.to_bits(), key));
             continue;
         }
-        if offer.gain < TAIL_SHARE * best {
+        if offer.merit.gain < TAIL_SHARE * best {
             break;
         }
-        total += offer.gain;
-        best = best.max(offer.gain);
-        let destinations = assess(draft, key, &offer.to, overload);
+        total += offer.merit.gain;
+        best = best.max(offer.merit.gain);
+        let destinations = assess(draft, key, &offer, overload, goal);
         draft.apply(key, offer.to, overload).destinations = destinations;
     }
     let relief = (peak - goal.peak(&draft.table, server)) / draft.table.limit(server);
@@ -111,53 +108,65 @@ fn utilisation(draft: &Draft<'_>, key: Key, server: usize, overload: &Overload) 
     highest(overload.window.slots().map(|slot| draft.table.with(server, volume, shares, slot)))
 }
 
+/// The merit of the handover that gives the segment the members `to`, or the reason why it is ruled out.
+fn weigh(
+    draft: &Draft<'_>,
+    key: Key,
+    to: &Members,
+    overload: &Overload,
+    goal: &Goal,
+) -> Result<Merit, CandidateVerdict> {
+    let server = to[0] as usize;
+    let volume = key.volume();
+    if !draft.cluster().servers[server].accepting {
+        return Err(CandidateVerdict::Unavailable);
+    }
+    let (relief, harm) = draft.effect(key, to, goal.weights());
+    let gain = relief - harm;
+    let utilisation = utilisation(draft, key, server, overload);
+    let pays = gain > NET_SHARE_MIN * relief;
+    if !pays && utilisation <= draft.table.limit_with(server, volume) {
+        return Err(CandidateVerdict::LessGain);
+    }
+    if !pays || draft.backfires(key, to, overload.server, goal) {
+        return Err(CandidateVerdict::NoHeadroom);
+    }
+    Ok(Merit { gain, distance: draft.distance(volume, server), utilisation, crowding: 0.0 })
+}
+
 fn offer(draft: &Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Option<Offer> {
     let members = draft.members(key);
-    let volume = key.volume();
     let offers = (1..members.len()).filter_map(|position| {
-        let server = members[position] as usize;
         let to = led_by(members, position);
-        if !draft.cluster().servers[server].accepting {
-            return None;
-        }
-        let (relief, harm) = draft.effect(key, &to, goal.weights());
-        let gain = relief - harm;
-        let pays =
-            gain > NET_SHARE_MIN * relief && !draft.backfires(key, &to, overload.server, goal);
-        pays.then(|| {
-            let penalty = DISTANCE_PENALTY * draft.distance(volume, server)
-                + LOAD_PENALTY * utilisation(draft, key, server, overload).min(1.0);
-            Offer { to, gain, rank: gain * draft.priority(volume) * (1.0 - penalty) }
-        })
+        let merit = weigh(draft, key, &to, overload, goal).ok()?;
+        let rank = merit.gain * draft.priority(key.volume()) * (1.0 - merit.penalty());
+        Some(Offer { to, merit, rank })
     });
     offers.max_by(|a, b| a.rank.total_cmp(&b.rank))
 }
 
 /// Lists the new primary, then the other members with the reason why each lost.
-fn assess(draft: &Draft<'_>, key: Key, to: &Members, overload: &Overload) -> Vec<Destination> {
-    let winner = to[0] as usize;
-    let volume = key.volume();
-    let winning = utilisation(draft, key, winner, overload);
-    let others = to.iter().map(|&server| server as usize).filter(|&s| s != overload.server);
-    let entry = |server: usize| {
-        let utilisation = utilisation(draft, key, server, overload);
-        let verdict = if server == winner {
-            CandidateVerdict::Primary
-        } else if !draft.cluster().servers[server].accepting {
-            CandidateVerdict::Unavailable
-        } else if utilisation > draft.table.limit_with(server, volume) {
-            CandidateVerdict::NoHeadroom
-        } else if utilisation <= winning
-            && draft.distance(volume, server) > draft.distance(volume, winner)
-        {
-            CandidateVerdict::Farther
-        } else if (utilisation - winning).abs() < 0.01 {
-            CandidateVerdict::Tied
-        } else {
-            CandidateVerdict::LessHeadroom
+fn assess(
+    draft: &Draft<'_>,
+    key: Key,
+    winner: &Offer,
+    overload: &Overload,
+    goal: &Goal,
+) -> Vec<Destination> {
+    let members = draft.members(key);
+    let entry = |to: Members| {
+        let server = to[0] as usize;
+        let verdict = match weigh(draft, key, &to, overload, goal) {
+            _ if to == winner.to => CandidateVerdict::Primary,
+            Ok(merit) => merit.lost_to(&winner.merit),
+            Err(verdict) => verdict,
         };
-        let server = draft.cluster().servers[server].name.clone();
-        Destination { server, utilisation: utilisation.into(), verdict }
+        Destination {
+            server: draft.cluster().servers[server].name.clone(),
+            utilisation: utilisation(draft, key, server, overload).into(),
+            verdict,
+        }
     };
-    others.map(entry).collect()
+    let others = (1..members.len()).map(|position| led_by(members, position));
+    std::iter::once(winner.to).chain(others.filter(|to| *to != winner.to)).map(entry).collect()
 }

@@ -13,6 +13,7 @@
 //! | `draft` | the placement under construction |
 //! | `handover`, `copy`, `room` | the actions, cheapest first |
 //! | `destination` | the choice of a server for a replica |
+//! | `merit` | the rank of a server, and why another one lost |
 //! | `proximity` | moves towards the host that reads a volume |
 //! | `troughs` | the steps in which a server is quiet |
 //! | `propose` | proposals and their explanations |
@@ -23,6 +24,7 @@ mod destination;
 mod draft;
 mod handover;
 mod input;
+mod merit;
 mod output;
 mod overload;
 mod propose;

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     forecast::Quantiles,
-    planner::{Explanation, Reason},
+    planner::{Explanation, Reason, Trigger},
 };
 
 /// The changes of one volume that are carried out together.
@@ -84,6 +84,12 @@ fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
     let considered = if bytes > 0 { draft.cluster().servers.len() } else { 0 };
     let explanation = Explanation {
         affinity: volume.affinity,
+        score_effect: None,
+        trigger: (*reason != Reason::Proximity).then(|| Trigger {
+            server: draft.cluster().servers[overload.server].name.clone(),
+            limit: table.limit(overload.server).into(),
+            is_irregular: overload.basis == Basis::Bursts,
+        }),
         room_for: room_for.map(|other| draft.cluster().volumes[other].name.clone()),
         step_seconds: draft.timeline().step_seconds,
         peak_step: overload.steps.start,
@@ -94,6 +100,7 @@ fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
         slo_p99_seconds: volume.objective.and_then(|objective| objective.p99),
         source_utilisation: overload.utilisation.into(),
         promised_gain_seconds: if promises { undone.sum::<f32>().max(0.0).into() } else { 0.0 },
+        assessed_segment: Some(draft.segment(*key).index),
         destinations_omitted: considered
             .saturating_sub(group.first.from.len() + destinations.len()),
         destinations: destinations.clone(),

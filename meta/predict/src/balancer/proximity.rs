@@ -16,7 +16,7 @@ use super::{
     propose,
     table::{Table, Weights},
 };
-use crate::planner::{CandidateVerdict, Destination, Hold, Reason};
+use crate::planner::{CandidateVerdict, Destination, Hold, Obstacle, Reason};
 
 /// A volume's moves must bring this many reads per second nearer, and this share of its reads.
 const READS_MIN: f32 = 1.0;
@@ -147,14 +147,14 @@ pub fn follow_now(
     timeline: &Timeline,
     policy: &RoundLimits,
     reader: &Reader,
-) -> Result<Vec<Move>, Hold> {
+) -> Result<Vec<Move>, Obstacle> {
     let mut round = Round { is_requested: true, ..Round::new(cluster, timeline, policy) };
     // A copy makes the new replica the primary, so no segment changes twice.
     round.copy(reader);
     round.hand_over(reader);
-    let Draft { journal, held, .. } = round.draft;
+    let journal = &round.draft.journal;
     if journal.is_empty() {
-        return Err(held.get(&reader.volume).copied().unwrap_or(Hold::NoDestination));
+        return Err(round.obstacle(reader));
     }
     Ok(journal
         .iter()
@@ -190,6 +190,8 @@ struct Round<'a> {
     involved: BTreeSet<usize>,
     /// An operator has asked for the moves, so they need not pay, and include idle segments.
     is_requested: bool,
+    /// The first nearer server that was ruled out for a segment which then stayed.
+    refusal: Option<(u32, CandidateVerdict)>,
 }
 
 impl<'a> Round<'a> {
@@ -198,7 +200,30 @@ impl<'a> Round<'a> {
         for (free, server) in draft.free_bytes.iter_mut().zip(&cluster.servers) {
             *free = server.spare_bytes.min(server.free_bytes).into();
         }
-        Self { draft, involved: BTreeSet::new(), is_requested: false }
+        Self { draft, involved: BTreeSet::new(), is_requested: false, refusal: None }
+    }
+
+    /// Why the round has moved nothing for its only reader.
+    fn obstacle(&self, reader: &Reader) -> Obstacle {
+        let servers = &self.draft.cluster().servers;
+        let named = |(server, verdict): (u32, CandidateVerdict)| {
+            Obstacle::Server(servers[server as usize].name.clone(), verdict)
+        };
+        if let Some(refusal) = self.refusal {
+            return named(refusal);
+        }
+        if let Some(&hold @ (Hold::Queued | Hold::Budget)) = self.draft.held.get(&reader.volume) {
+            return Obstacle::Held(hold);
+        }
+        // A copy needs a nearer server, and also the members that stay.
+        let unavailable = self.busy(reader.volume).into_iter().find_map(|(_, key)| {
+            let members = self.draft.members(key);
+            let is_near = |&s: &u32| is_nearer(reader.distance(s), reader.distance(members[0]));
+            let nearer: Vec<_> = (0..servers.len() as u32).filter(is_near).collect();
+            let mut needed = nearer.iter().chain(members.iter()).copied();
+            needed.find(|&s| !nearer.is_empty() && !servers[s as usize].accepting)
+        });
+        unavailable.map_or(Obstacle::Fixed, |s| named((s, CandidateVerdict::Unavailable)))
     }
 
     /// The volume's mean forecast reads per second, or its present ones if there is no forecast.
@@ -243,11 +268,12 @@ impl<'a> Round<'a> {
             Some(CandidateVerdict::Migrating)
         } else if new.tier > old.tier && new.latency > old.latency + f64::from(saved) / 1e6 {
             Some(CandidateVerdict::Slower)
-        } else if reader.relieved.contains(&(segment.index, to[0]))
-            || gained
-                .any(|(server, shares)| !self.draft.table.absorbs(server, key.volume(), shares))
+        } else if reader.relieved.contains(&(segment.index, to[0])) {
+            Some(CandidateVerdict::Relieved)
+        } else if gained
+            .any(|(server, shares)| !self.draft.table.absorbs(server, key.volume(), shares))
         {
-            Some(CandidateVerdict::NoHeadroom)
+            Some(CandidateVerdict::NoReserve)
         } else {
             None
         }
@@ -279,10 +305,16 @@ impl<'a> Round<'a> {
             };
             let mut offers: Vec<_> = (1..members.len()).map(assess).collect();
             offers.sort_by_key(|(to, objection)| (objection.is_some(), reader.distance(to[0])));
-            if let Some(&(to, None)) = offers.first() {
-                let verdicts = offers.iter().map(|(to, objection)| (to[0], *objection));
-                self.apply(key, to, CandidateVerdict::Primary, verdicts.collect());
-                moved += reads;
+            match offers.first() {
+                Some(&(to, None)) => {
+                    let verdicts = offers.iter().map(|(to, objection)| (to[0], *objection));
+                    self.apply(reader, key, to, CandidateVerdict::Primary, verdicts.collect());
+                    moved += reads;
+                }
+                Some((_, Some(CandidateVerdict::Farther))) | None => {}
+                Some(&(to, Some(verdict))) => {
+                    self.refusal = self.refusal.or(Some((to[0], verdict)));
+                }
             }
         }
         if !self.is_noticeable(reader, moved) {
@@ -398,6 +430,7 @@ impl<'a> Round<'a> {
             }
             verdicts.insert(0, (server, None));
             self.apply(
+                reader,
                 key,
                 to,
                 if leads { CandidateVerdict::Primary } else { CandidateVerdict::Secondary },
@@ -405,12 +438,15 @@ impl<'a> Round<'a> {
             );
             return Ok(());
         }
+        let refusal = verdicts.iter().find_map(|&(server, verdict)| Some((server, verdict?)));
+        self.refusal = self.refusal.or(refusal);
         Err(Hold::NoDestination)
     }
 
     /// Changes the segment's placement. `verdicts` has the chosen server, and then the objection to each other one.
     fn apply(
         &mut self,
+        reader: &Reader,
         key: Key,
         to: Members,
         role: CandidateVerdict,
@@ -433,8 +469,10 @@ impl<'a> Round<'a> {
                 utilisation: self.draft.table.peak(server as usize).into(),
                 verdict: objection.unwrap_or(if rank == 0 {
                     role
-                } else {
+                } else if reader.distance(server) > reader.distance(to[0]) {
                     CandidateVerdict::Farther
+                } else {
+                    CandidateVerdict::Tied
                 }),
             };
         let destinations = verdicts.into_iter().take(1 + ALTERNATIVES_MAX).enumerate().map(entry);

@@ -25,6 +25,10 @@ pub enum Reason {
 pub struct Explanation {
     /// The terms of the volume's affinity score.
     pub affinity: Affinity,
+    /// What the scores changed about the proposal, if that was examined.
+    pub score_effect: Option<ScoreEffect>,
+    /// The overload that the proposal answers. Absent for proximity.
+    pub trigger: Option<Trigger>,
     /// The volume that needs the room, for a move that makes room.
     pub room_for: Option<String>,
     /// The length of a step.
@@ -45,10 +49,35 @@ pub struct Explanation {
     pub source_utilisation: f64,
     /// The overload that the move is expected to prevent, weighted by its depth.
     pub promised_gain_seconds: f64,
+    /// The index of the segment for which the destinations were assessed.
+    pub assessed_segment: Option<u32>,
     /// The chosen servers and the closest alternatives.
     pub destinations: Vec<Destination>,
     /// The number of further servers, all of which ranked lower.
     pub destinations_omitted: usize,
+}
+
+/// How a proposal differs from the plan of a round in which every volume has the score 50.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ScoreEffect {
+    /// That plan has the same proposal.
+    Unchanged,
+    /// That plan moves other segments of the volume, or chooses other servers.
+    Altered,
+    /// That plan has no such proposal for the volume.
+    Decisive,
+}
+
+/// The server whose overload a proposal answers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Trigger {
+    /// The server's name.
+    pub server: String,
+    /// The utilisation above which the server counts as overloaded.
+    pub limit: f64,
+    /// Earlier periods had overloads at varying times, so the time of the next one is a guess.
+    pub is_irregular: bool,
 }
 
 /// One server's assessment as a destination.
@@ -83,16 +112,25 @@ pub enum CandidateVerdict {
     Tied,
     NarrowsStripe,
     Slower,
+    LessGain,
+    Crowded,
+    NoReserve,
+    Relieved,
 }
 
 impl CandidateVerdict {
+    /// Whether release 0.4.0 can decode the verdict.
+    pub fn is_known_at_level_5(self) -> bool {
+        !matches!(self, Self::LessGain | Self::Crowded | Self::NoReserve | Self::Relieved)
+    }
+
     /// Returns the verdict in words.
     pub fn describe(self) -> &'static str {
         match self {
             Self::Primary => "chosen as primary",
             Self::Secondary => "chosen as secondary",
             Self::Unavailable => "down, cordoned or draining",
-            Self::Migrating => "busy with other migrations",
+            Self::Migrating => "busy with other moves",
             Self::Vacating => "needed for the busier volume",
             Self::NoSpace => "not enough free space",
             Self::NoHeadroom => "would be overloaded or miss the latency target",
@@ -104,8 +142,25 @@ impl CandidateVerdict {
             Self::Tied => "no better than the chosen servers",
             Self::NarrowsStripe => "would leave the volume on fewer servers",
             Self::Slower => "so slow that it would cost more than the shorter way saves",
+            Self::LessGain => "would gain less, counting its limit and its load at other times",
+            Self::Crowded => "already holds more of the volume's segments",
+            Self::NoReserve => "would exceed half of its limit or miss the latency target",
+            Self::Relieved => {
+                "the segment was moved for load or by an operator within the cooldown"
+            }
         }
     }
+}
+
+/// Why an operator's request cannot bring any segment nearer to its reader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The move needs the server with this name, which is ruled out.
+    Server(String, CandidateVerdict),
+    /// A limit on migrations applies.
+    Held(Hold),
+    /// None of the distant segments may change now.
+    Fixed,
 }
 
 /// Why a volume that is at risk of overload, or far from its program, stays where it is.

@@ -7,7 +7,9 @@ mod explain;
 use tidewater_proto::numeric::Backoff;
 
 pub use demand::{Demand, Objective};
-pub use explain::{CandidateVerdict, Destination, Explanation, Hold, Reason};
+pub use explain::{
+    CandidateVerdict, Destination, Explanation, Hold, Obstacle, Reason, ScoreEffect, Trigger,
+};
 
 /// The utilisation above which a server counts as overloaded.
 pub const UTILISATION_MAX: f64 = 0.8;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tidewater_predict::planner::Hold;
+use tidewater_predict::planner::{CandidateVerdict, Hold, Obstacle};
 
 use super::*;
 use crate::{
@@ -118,7 +118,7 @@ impl Site {
     }
 
     /// The new primaries that an operator's request would choose.
-    fn requested_primaries(&mut self, reads: f32) -> Result<Vec<u64>, Hold> {
+    fn requested_primaries(&mut self, reads: f32) -> Result<Vec<u64>, Obstacle> {
         let (frame, _) = self.measure(reads, None);
         let mut targets = None;
         self.run(|sources, _, monitor| {
@@ -413,7 +413,7 @@ fn a_request_moves_idle_segments_at_once_but_overloads_no_server() {
     for (host, reads, expected) in [
         ("host-4", 0.0, Ok(vec![4, 4])),
         ("host-2", 0.0, Ok(vec![2, 2])),
-        ("host-2", PEAK, Err(Hold::NoDestination)),
+        ("host-2", PEAK, Err(Obstacle::Server("s2".to_owned(), CandidateVerdict::NoReserve))),
     ] {
         let mut site = Site::with_reader_on(host, Mode::Off);
         assert_eq!(site.requested_primaries(reads), expected, "{host}");

@@ -1,5 +1,6 @@
 //! The predictor in a closed loop with the replicated state and the migration reconciler.
 
+mod accounts;
 mod following;
 
 use std::collections::BTreeMap;
@@ -9,8 +10,8 @@ use tidewater_predict::affinity::Affinity;
 use tidewater_proto::ids::{Revision, ServerId, VolumeId};
 
 use super::{
-    decide::Evidence, input::Sources, ledger::Outcome, memory::Memory, models::Models,
-    monitor::Monitor, round::Round, sample::Sampler,
+    decide::Evidence, input::Sources, memory::Memory, models::Models, monitor::Monitor,
+    outcome::Outcome, round::Round, sample::Sampler,
 };
 use crate::{
     health::load_map::LoadMap,
@@ -43,6 +44,8 @@ struct Site {
     random: StdRng,
     wall_ms: u64,
     standbys: BTreeMap<VolumeId, Topology>,
+    /// Whether the state may refuse a command of the planner, as it does a volume's second proposal in approve mode.
+    tolerates_refusals: bool,
 }
 
 impl Site {
@@ -62,6 +65,7 @@ impl Site {
             random: StdRng::seed_from_u64(seed),
             wall_ms: 1_000_000,
             standbys: BTreeMap::new(),
+            tolerates_refusals: false,
         };
         site.set(mode);
         site
@@ -79,7 +83,8 @@ impl Site {
         let log = &mut self.model.log;
         log.revision += 1;
         let proposal = Proposal { now_ms: self.wall_ms, command: Command::Predict(op) };
-        apply(&mut log.state, Revision(log.revision), &proposal).unwrap();
+        let applied = apply(&mut log.state, Revision(log.revision), &proposal);
+        assert!(applied.is_ok() || self.tolerates_refusals, "{applied:?}");
     }
 
     fn frame(&mut self, reads: f32, cores: Option<f32>) -> Frame {
@@ -156,18 +161,22 @@ impl Site {
     /// Runs one step with this load, and returns the reason of the decision that it led to.
     fn step(&mut self, reads: f32, cores: Option<f32>) -> Option<Reason> {
         let (frame, reaction) = self.measure(reads, cores);
-        self.models.observe(&self.sampler.push(&frame).unwrap());
+        self.plan(&frame).or(reaction)
+    }
+
+    /// Runs only the planning loop, for the step that `frame` completes.
+    fn plan(&mut self, frame: &Frame) -> Option<Reason> {
+        self.models.observe(&self.sampler.push(frame).unwrap());
         // Per-series fits run before LSTM training, so this job limit skips most of the slow LSTM updates.
         let mut jobs = 0..self.models.series.engine.backlog();
         self.models.series.engine.train(&mut || jobs.next().is_some());
         self.models.forecast();
-        let planned = self.run(|sources, models, monitor| {
+        self.run(|sources, models, monitor| {
             let mut round = Round::run(sources, models, &monitor.gauges.servers, true);
             let commands = round.commands(sources, models, &monitor.gauges);
             monitor.set_forecast(round.into_load_map());
             commands
-        });
-        planned.or(reaction)
+        })
     }
 
     /// The number of segments that each server leads.

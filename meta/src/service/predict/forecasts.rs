@@ -4,25 +4,31 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::{affinity, read_models};
+use super::{
+    read_models,
+    score::{decisions_changed, tier_effect},
+};
 use crate::{
     consensus::{Consensus, Reply},
+    leader::tiering::Tiering,
     predict::{
         forecast::{Model, SeriesKey},
         planner::Hold,
     },
     predictor::{
         Predictor,
+        account::affinity,
         models::{Models, RESOURCES, VolumeModel},
-        outlook::series_peak,
+        outlook::{rhythm, series_peak},
     },
     service::wire::find_volume,
     state::{ClusterState, predict::Standing},
+    sync::lock,
 };
 
 const HISTORY_DEFAULT_STEPS: usize = 144;
 
-/// A volume's summary without the fields that come from the replicated state.
+/// A volume's summary without its score and the fields that come from the replicated state.
 fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScore {
     let outlook = &volume.outlook;
     let step_ms = models.interval_ms;
@@ -30,11 +36,10 @@ fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScor
     rpc::VolumeScore {
         volume_id: id.0,
         program: volume.program().unwrap_or_default().to_owned(),
-        affinity: Some(affinity(outlook.affinity)),
         load: outlook.demand.latest,
         peak_load: outlook.demand.peak(),
         next_peak_ms: outlook.peak_step.map(start_of),
-        period_ms: outlook.period.map(|period| period as u64 * step_ms),
+        period_ms: outlook.rhythm.map(|period| period as u64 * step_ms),
         model: outlook.model.unwrap_or(Model::Last).name().to_owned(),
         hold: outlook.hold.map_or("", Hold::describe).to_owned(),
         ..rpc::VolumeScore::default()
@@ -43,8 +48,12 @@ fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScor
 
 const STAYS: &str = "does not follow its program; `predict follow` changes that";
 
-/// Adds the name and the standing. Returns `None` for a deleted volume.
-fn complete(state: &ClusterState, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
+/// Adds the name, the standing and the score. Returns `None` for a deleted volume.
+fn complete(
+    state: &ClusterState,
+    predictor: &Predictor,
+    score: rpc::VolumeScore,
+) -> Option<rpc::VolumeScore> {
     let row = state.volumes.get(&VolumeId(score.volume_id)).filter(|row| row.trashed.is_none())?;
     let Standing { strikes, stays, .. } = state.standing(row.id);
     let hold = match (stays, score.hold) {
@@ -52,7 +61,8 @@ fn complete(state: &ClusterState, score: rpc::VolumeScore) -> Option<rpc::Volume
         (true, hold) if hold.is_empty() => STAYS.to_owned(),
         (true, hold) => format!("{hold}; {STAYS}"),
     };
-    Some(rpc::VolumeScore { volume: row.name.clone(), strikes, hold, ..score })
+    let affinity = predictor.affinity(row.id).map(affinity);
+    Some(rpc::VolumeScore { volume: row.name.clone(), affinity, strikes, hold, ..score })
 }
 
 pub(super) async fn list_scores(
@@ -62,26 +72,29 @@ pub(super) async fn list_scores(
 ) -> Reply<rpc::ListScoresReply> {
     consensus.linearized().await?;
     let listed = read_models(predictor, |models| {
-        let volumes = models.volumes.iter().map(|(&id, volume)| score(models, id, volume));
-        let programs = models.program_scores.clone().into_iter();
-        let programs = programs.map(|(program, score)| rpc::ProgramScore { program, score });
-        (volumes.collect::<Vec<_>>(), programs.collect::<Vec<_>>())
+        models.volumes.iter().map(|(&id, volume)| score(models, id, volume)).collect::<Vec<_>>()
     });
-    let (mut volumes, mut programs) = listed.await?;
+    let modelled = listed.await?;
     let state = &consensus.view().state;
-    // An idle volume has no model, but its opt-out must still be listed.
-    let scored: BTreeSet<_> = volumes.iter().map(|volume| volume.volume_id).collect();
-    let idle =
-        state.predict.standings.iter().filter(|(id, row)| row.stays && !scored.contains(&id.0));
-    volumes.extend(idle.map(|(id, _)| rpc::VolumeScore {
+    // A new volume has a score before it has a model. An idle one has neither, but its opt-out must still be listed.
+    let opted_out = state.predict.standings.iter().filter(|(_, row)| row.stays).map(|(&id, _)| id);
+    let mut others: BTreeSet<_> = predictor.volume_scores().into_keys().chain(opted_out).collect();
+    for volume in &modelled {
+        others.remove(&VolumeId(volume.volume_id));
+    }
+    let others = others.into_iter().map(|id| rpc::VolumeScore {
         volume_id: id.0,
         model: Model::Last.name().to_owned(),
         ..rpc::VolumeScore::default()
-    }));
+    });
+    let all = modelled.into_iter().chain(others);
+    let mut volumes: Vec<_> = all.filter_map(|score| complete(state, predictor, score)).collect();
     let rank = |volume: &rpc::VolumeScore| volume.affinity.unwrap_or_default().score;
     volumes.sort_by(|a, b| rank(b).total_cmp(&rank(a)));
+    let programs = predictor.program_scores().into_iter();
+    let mut programs: Vec<_> =
+        programs.map(|(program, score)| rpc::ProgramScore { program, score }).collect();
     programs.sort_by(|a, b| b.score.total_cmp(&a.score));
-    let volumes = volumes.into_iter().filter_map(|score| complete(state, score)).collect();
     Ok(rpc::ListScoresReply { volumes, programs })
 }
 
@@ -96,6 +109,7 @@ fn resource_series<'a>(
 pub(super) async fn get_forecast(
     consensus: &Consensus,
     predictor: &Predictor,
+    tiering: &Tiering,
     request: rpc::GetForecastRequest,
 ) -> Reply<rpc::VolumeForecast> {
     consensus.linearized().await?;
@@ -103,7 +117,11 @@ pub(super) async fn get_forecast(
     let steps = Some(request.history_steps as usize).filter(|&steps| steps > 0);
     let steps = steps.unwrap_or(HISTORY_DEFAULT_STEPS);
     let mut reply = read_models(predictor, move |models| forecast(models, id, steps)).await?;
-    reply.summary = reply.summary.and_then(|score| complete(&consensus.view().state, score));
+    let state = &consensus.view().state;
+    reply.summary = reply.summary.and_then(|score| complete(state, predictor, score));
+    reply.decisions_changed = decisions_changed(state, id);
+    let score = predictor.tier_score(state, id);
+    reply.tier_effect = tier_effect(state, &lock(tiering), id, score);
     Ok(reply)
 }
 
@@ -138,6 +156,7 @@ fn forecast(models: &Models, id: VolumeId, history_steps: usize) -> rpc::VolumeF
         history: history.collect(),
         forecast: forecast.collect(),
         series: series.collect(),
+        ..rpc::VolumeForecast::default()
     }
 }
 
@@ -190,7 +209,7 @@ fn backtests(models: &Models, subject: &str, metric: &str, key: SeriesKey) -> Ve
             subject: subject.to_owned(),
             metric: metric.to_owned(),
             horizon_ms: horizon as u64 * models.interval_ms,
-            period_ms: view.period().map(|period| period as u64 * models.interval_ms),
+            period_ms: rhythm(&view).map(|period| period as u64 * models.interval_ms),
             leader: view.leader(horizon).name().to_owned(),
             models: Model::ALL.into_iter().filter_map(accuracy).collect(),
         }

@@ -12,7 +12,7 @@ use crate::{
         jobs::{Jobs, await_heartbeats},
         placement::plan_migration,
     },
-    predict::planner::Hold,
+    predict::planner::{Hold, Obstacle},
     predictor::{
         Predictor,
         follow::Targets,
@@ -26,6 +26,7 @@ use crate::{
         ClusterState,
         apply::migration::check_idle,
         command::Command,
+        index::is_settled,
         migration::{MigrationRow, Op, Reason, Spec},
         outcome::Rejected,
     },
@@ -135,6 +136,8 @@ pub(super) async fn follow_now(
         state.predict_settings().probation_ms
     };
     let targets = choose_targets(consensus, fleet, telemetry, predictor, volume, reader).await?;
+    let targets = targets
+        .map_err(|found| refusal(&obstacle(&consensus.view().state, volume, reader, found)))?;
     let wanted = Request {
         // Unlike a manual migration, one for proximity does not pin the volume.
         spec: Spec {
@@ -145,7 +148,7 @@ pub(super) async fn follow_now(
             request: request.request,
         },
         actor: actor(&request.actor),
-        destination: Destination::Exact(targets.map_err(|hold| refusal(obstacle(hold)))?),
+        destination: Destination::Exact(targets),
         segments: None,
         primary: None,
     };
@@ -156,13 +159,23 @@ pub(super) async fn follow_now(
     Ok(reply(state, migrations.max_by_key(|row| row.id)))
 }
 
-fn obstacle(hold: Hold) -> &'static str {
-    match hold {
-        Hold::NoDestination => {
-            "no nearer server is available with space, headroom and a suitable failure domain, or the segments \
-             are under repair or have just moved; see `tidewater predict status` and `tidewater health`"
+fn obstacle(state: &ClusterState, volume: VolumeId, reader: &Reader, found: Obstacle) -> String {
+    let needs_repair = || {
+        let mut records = state.segments_of(volume, 0);
+        records.any(|r| !is_settled(r) && !reader.location.is_local(r.primary_member().server))
+    };
+    match found {
+        Obstacle::Server(name, verdict) => {
+            format!("the move needs {name}, which is ruled out: {}", verdict.describe())
         }
-        _ => hold.describe(),
+        Obstacle::Held(hold) => hold.describe().to_owned(),
+        Obstacle::Fixed if needs_repair() => {
+            "its distant segments are being repaired; `tidewater health` shows the cause".to_owned()
+        }
+        Obstacle::Fixed => {
+            "its distant segments keep their primaries for now, as they do after a handover; retry later"
+                .to_owned()
+        }
     }
 }
 
@@ -174,7 +187,7 @@ async fn choose_targets(
     predictor: &Predictor,
     volume: VolumeId,
     reader: &Reader,
-) -> Reply<Result<Targets, Hold>> {
+) -> Reply<Result<Targets, Obstacle>> {
     let consensus = Arc::clone(consensus);
     let telemetry = Arc::clone(telemetry);
     let overview = fleet.overview().clone();

@@ -3,6 +3,7 @@
 mod decisions;
 mod forecasts;
 mod locality;
+mod score;
 mod status;
 
 use tidewater_proto::rpc::{self, predictions_server};
@@ -16,7 +17,6 @@ use self::{
 use super::{space, unary_service, wire::actor};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    predict::affinity::Affinity,
     predictor::{Predictor, models::Models},
     state::{
         command::Command,
@@ -34,7 +34,7 @@ unary_service! {
     get_locality(consensus, fleet, telemetry, predictor; GetVolumeRequest) -> Locality;
     follow_now(consensus, fleet, telemetry, predictor, jobs; FollowNowRequest) -> FollowNowReply;
     list_scores(consensus, predictor; Empty) -> ListScoresReply;
-    get_forecast(consensus, predictor; GetForecastRequest) -> VolumeForecast;
+    get_forecast(consensus, predictor, tiering; GetForecastRequest) -> VolumeForecast;
     list_backtests(consensus, predictor; ListBacktestsRequest) -> ListBacktestsReply;
     list_decisions(consensus; Empty) -> ListDecisionsReply;
     get_decision(consensus; DecisionRequest) -> Decision;
@@ -42,11 +42,6 @@ unary_service! {
     veto_decision(consensus; DecisionRequest) -> Decision;
     get_predict_report(consensus; PredictReportRequest) -> PredictReport;
     list_space_forecasts(consensus, fleet; Empty) -> ListSpaceForecastsReply in space;
-}
-
-fn affinity(terms: Affinity) -> rpc::AffinityScore {
-    let Affinity { heat, fit, persistence, locality, resources } = terms;
-    rpc::AffinityScore { score: terms.score(), heat, fit, persistence, locality, resources }
 }
 
 async fn read_models<T: Send + 'static>(

@@ -26,7 +26,7 @@ pub(super) async fn get_predict_status(
     let of_models = read_models(predictor, |models| {
         let engine = &models.series.engine;
         let counts = engine.counts();
-        let rhythms = models.volumes.values().filter(|volume| volume.outlook.period.is_some());
+        let rhythms = models.volumes.values().filter(|volume| volume.outlook.rhythm.is_some());
         rpc::PredictStatus {
             steps: models.steps,
             volumes: models.volumes.len() as u32,

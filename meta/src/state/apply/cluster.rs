@@ -11,6 +11,7 @@ use super::{Step, events::Note, pins, predict};
 use crate::state::{
     ClusterState,
     command::InitCluster,
+    decision::Expiry,
     outcome::{Applied, Outcome, Rejected},
     rows::{ClusterRow, EventKind, LevelRow},
     table::Single,
@@ -49,7 +50,7 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     step.event(EventKind::FeatureLevelRaised, note);
     if before < SEGMENT_PLANNING && level >= SEGMENT_PLANNING {
         // Earlier decisions move whole volumes.
-        predict::expire_pending(step, |_| true);
+        predict::expire_pending(step, Expiry::Upgraded, |_| true);
         pins::lift_planner_pins(step);
     }
     Applied::Done

@@ -5,12 +5,13 @@ mod handover;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::{ids::VolumeId, reason::Reason};
+use tidewater_proto::{feature_level::RELEASE_0_5, ids::VolumeId, reason::Reason};
 
 use super::{Step, events::Note, migration, old_logs};
 use crate::state::{
     ClusterState,
-    migration::{self as migrations, Reason::Proximity, Spec, Start},
+    decision::{Act, Course, Expiry},
+    migration::{self as migrations, Phase, Reason::Proximity, Spec, Start},
     outcome::{Applied, Outcome, Rejected},
     predict::{
         Choices, DAY_MS, DAYS_MAX, Day, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation,
@@ -53,7 +54,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 /// Drops the rows that refer to a purged volume. Its decisions stay in the history.
 pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     step.state.predict.standings.remove(&volume);
-    expire_pending(step, |row| row.recommendation.volume == volume);
+    expire_pending(step, Expiry::Deleted, |row| row.recommendation.volume == volume);
 }
 
 pub(crate) fn find(state: &ClusterState, id: u64) -> Result<&DecisionRow, Rejected> {
@@ -128,7 +129,7 @@ fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
     step.state.predict.settings.insert(Single, choices.or(earlier));
     let now = step.state.predict_settings();
     if now.mode != Mode::Approve {
-        expire_pending(step, |_| true);
+        expire_pending(step, Expiry::ModeChanged, |_| true);
     }
     let detail = format!(
         "mode {}, interval {} ms, cooldown {} ms, probation {} ms, budget {} bytes per day{}",
@@ -158,15 +159,24 @@ pub(super) fn set_following(
         return Ok(Applied::Unchanged);
     }
     update_standing(step, volume, |standing| standing.stays = !follows);
-    expire_pending(step, |row| approaches(row, volume));
+    expire_pending(step, Expiry::Unfollowed, |row| approaches(row, volume));
     let verb = if follows { "follows" } else { "does not follow" };
     planner_event(step, actor, format!("volume {name:?} {verb} its program"));
     Ok(Applied::Done)
 }
 
-pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow) -> bool) {
+fn records_courses(state: &ClusterState) -> bool {
+    state.feature_level() >= RELEASE_0_5
+}
+
+pub(super) fn expire_pending(
+    step: &mut Step<'_>,
+    cause: Expiry,
+    selected: impl Fn(&DecisionRow) -> bool,
+) {
     let rows: Vec<_> = step.state.pending_decisions().filter(|r| selected(r)).cloned().collect();
-    for row in rows {
+    for mut row in rows {
+        row.course.expiry = records_courses(step.state).then_some(cause);
         enter(step, row, Status::Expired, ACTOR);
     }
 }
@@ -176,6 +186,12 @@ fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str)
     row.status = status;
     let volume = row.recommendation.volume;
     let at_ms = step.now_ms;
+    let act = records_courses(step.state).then(|| Act { at_ms, actor: actor.to_owned() });
+    match status {
+        Status::Started => row.course.started = act,
+        Status::Vetoed | Status::Expired => row.course.ended = act,
+        Status::Shadow | Status::Pending => {}
+    }
     let now_ms = Some(step.now_ms);
     let vetoed_ms = now_ms.filter(|_| old_logs::records_vetoes(step.state));
     match (status, row.recommendation.is_handover()) {
@@ -282,12 +298,13 @@ fn record(
         migration: None,
         outcome: None,
         paid: None,
+        course: Course::default(),
     };
     match step.state.predict_settings().mode {
         Mode::Off => return Err(Rejected::conflict("the planner is off")),
         Mode::Shadow => enter(step, row, Status::Shadow, ACTOR),
         Mode::Approve => {
-            expire_pending(step, is_replaced);
+            expire_pending(step, Expiry::Replaced, is_replaced);
             enter(step, row, Status::Pending, ACTOR);
         }
         Mode::Auto => _ = carry_out(step, row)?,
@@ -326,12 +343,31 @@ fn approve(step: &mut Step<'_>, id: u64, start: &Start) -> Outcome {
     launch(step, row, start)
 }
 
+/// Whether a veto would undo the decision's move now.
+pub(crate) fn can_undo(state: &ClusterState, row: &DecisionRow) -> bool {
+    row.status == Status::Started
+        && match row.migration {
+            Some(id) => state.migrations.get(id).is_some_and(|row| row.phase.can_roll_back()),
+            None => row.recommendation.moves.iter().any(|done| {
+                handover::backward(state, row.recommendation.volume, done, ACTOR).is_ok()
+            }),
+        }
+}
+
 fn veto(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
     let row = find(step.state, id)?.clone();
     match (row.status, row.migration) {
         (Status::Vetoed, _) => return Ok(Applied::Unchanged),
         (Status::Pending, _) => {}
         (Status::Started, Some(id)) => {
+            let phase = step.state.migrations.get(id).map(|migration| migration.phase);
+            if matches!(phase, Some(Phase::Retiring | Phase::Done)) {
+                return Err(Rejected::conflict(format!(
+                    "cannot veto decision {}: its copy has finished and the old replicas are \
+                     released; `tidewater volume migrate` moves the data back",
+                    row.id
+                )));
+            }
             let actor = actor.to_owned();
             let cause = format!("decision {} was vetoed", row.id);
             migration::apply(step, &migrations::Op::RollBack { id, actor, cause })?;

@@ -21,6 +21,7 @@ const RESOURCES: [&str; 4] =
     ["cpu_cores", "memory_bytes", "received_bytes_per_second", "sent_bytes_per_second"];
 const THROTTLED: [&str; 1] = ["throttled_ratio"];
 const LOCAL: [&str; 1] = ["local_read_ratio"];
+const AFFINITY: [&str; 1] = ["affinity_score"];
 const JOURNAL: [&str; 1] = ["journal_p99_seconds"];
 const UTILIZATION: [&str; 1] = ["utilization"];
 const SEGMENT: [&str; 3] = ["iops", "read_ratio", "p99_seconds"];
@@ -35,7 +36,7 @@ const SEGMENTS_MAX: usize = 10_000;
 /// All metric names.
 pub(super) fn metrics() -> Vec<String> {
     let families: [(&str, &[&[&str]]); 7] = [
-        ("volume", &[&RATES, &LATENCIES, &THROTTLED, &LOCAL]),
+        ("volume", &[&RATES, &LATENCIES, &THROTTLED, &LOCAL, &AFFINITY]),
         ("segment", &[&SEGMENT]),
         ("program", &[&RATES, &LATENCIES, &RESOURCES]),
         ("instance", &[&RATES, &RESOURCES]),
@@ -184,7 +185,8 @@ impl Sampler {
             Object::new(out, "volume", &[("volume", name), ("volume_id", &id.0.to_string())])
                 .load(load)
                 .put(THROTTLED, [frame.throttled_volumes.get(id).copied()])
-                .put(LOCAL, [names.estimates.local_reads.get(id).copied()]);
+                .put(LOCAL, [names.estimates.local_reads.get(id).copied()])
+                .put(AFFINITY, [names.estimates.scores.get(id).copied()]);
         }
         self.track_segments(frame);
         for segment in self.segments.keys() {

@@ -20,6 +20,8 @@ export function actionButton(text, id, preset = {}, style = "") {
     type: "button",
     class: `button ${style}`,
     "aria-label": [text, ...Object.values(preset.fixed ?? {})].join(" "),
+    // A refresh must not turn a focused button into one with another action or target.
+    "data-key": `${id} ${JSON.stringify(preset.fixed)}`,
     "data-action": id,
     "data-preset": JSON.stringify(preset),
   };

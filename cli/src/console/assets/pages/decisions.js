@@ -1,6 +1,7 @@
 // The planner's decisions, and what each of them gained.
 
 import { actionButton, actionColumn, buttons } from "../actions/buttons.js";
+import { scoreText } from "../affinity.js";
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
 import { bytes, duration, latency, MISSING, measure, number, percent, plural, servers, time } from "../format.js";
@@ -30,13 +31,30 @@ const INTERVALS_MIN = 30;
 const UTILIZATION_MAX = 0.8;
 
 /** @type {(seconds: number | null) => string} */
-const overload = (seconds) => duration(seconds == null ? null : Math.max(seconds, 0) * 1000);
+const overload = (seconds) => duration(seconds == null ? null : seconds * 1000);
+
+/** A negative gain is harm. @type {(seconds: number | null | undefined) => string} */
+function gain(seconds) {
+  if (seconds == null) return MISSING;
+  const size = Math.abs(seconds);
+  return `${seconds < 0 ? "−" : ""}${size > 0 && size < 1 ? latency(size) : overload(size)}`;
+}
+
+/** @type {Record<string, Tone>} */
+const RESULT_TONES = { helped: "good", "still-overloaded": "warning", "fell-short": "warning", harmed: "bad" };
+
+/** @type {(decision: Decision) => string} */
+const resultText = ({ result }) => result.replace("-", " ");
+
+/** @type {(decision: Decision) => HTMLElement} */
+const resultCell = (decision) => toned(RESULT_TONES[decision.result] ?? "muted", resultText(decision));
 
 /** Whether the move has begun, and may have ended since. @type {(state: string) => boolean} */
 export const hasStarted = (state) => !/^(shadow|pending|vetoed|expired)$/.test(state);
 
 /** @type {(decision: Decision) => HTMLElement} */
-export function stateBadge({ state }) {
+export function stateBadge({ state, effectiveMs }) {
+  if (state === "vetoed" && effectiveMs != null) return badge("muted", "vetoed (undone)");
   if (state === "pending") return badge("warning", "awaits approval");
   if (/^(shadow|vetoed|expired|cancelled|ended)$/.test(state)) return badge("muted", state);
   return badge(state.startsWith("roll") ? "warning" : state === "done" ? "good" : "active", state);
@@ -51,13 +69,11 @@ export const move = ({ sources, targets }) => `${servers(sources)} → ${servers
  */
 function change(decision, field, format) {
   const [before, after] = [decision.before[field], decision.after[field]];
-  if (after == null) {
-    const reason = !hasStarted(decision.state) ? "not moved" : decision.paid == null ? "measuring" : MISSING;
-    return element("span", {}, `${format(before)} → `, toned("muted", reason));
-  }
-  // A move that paid and overloaded no server is harmless, even if a figure rose.
+  if (after == null) return element("span", {}, `${format(before)} → `, toned("muted", MISSING));
+  // A move that helped and overloaded no server is harmless, even if a figure rose.
   const isOverloaded = (decision.after.utilization ?? 0) > UTILIZATION_MAX;
-  const rise = isOverloaded || (field === "p99Seconds" && decision.paid === false) ? "bad" : "muted";
+  const rise =
+    isOverloaded || (field === "p99Seconds" && /^(harmed|fell-short)$/.test(decision.result)) ? "bad" : "muted";
   const tone = before == null || Math.abs(after - before) <= 0.1 * before ? "muted" : after < before ? "good" : rise;
   const scale = Math.max(before ?? 0, after, field === "utilization" ? 1 : Number.MIN_VALUE);
   const bars = element("span", { class: "pair" }, bar((before ?? 0) / scale, "muted"), bar(after / scale, tone));
@@ -90,11 +106,11 @@ const totals = ({ total }) =>
   });
 
 /** @type {(decision: Decision) => Content} */
-function verdictButtons({ id, volume, state }) {
+function verdictButtons({ id, volume, state, canUndo }) {
   const fixed = { volume, id: `${id}` };
   return [
     state === "pending" && actionButton("Approve", "decision-approve", { fixed }, "primary"),
-    (state === "pending" || hasStarted(state)) && actionButton("Veto", "decision-veto", { fixed }),
+    (state === "pending" || canUndo) && actionButton(canUndo ? "Undo" : "Veto", "decision-veto", { fixed }),
   ];
 }
 
@@ -103,6 +119,7 @@ const decisionList = (decisions) => [
   localList(decisions, {
     id: "decisions",
     order: "-decision",
+    identity: (one) => `${one.id}`,
     empty: "The planner has not proposed any move. It acts on overload, and on data that is far from its program.",
     columns: [
       {
@@ -123,16 +140,13 @@ const decisionList = (decisions) => [
       ...actionColumn((/** @type {Decision} */ one) => one.state === "pending" && verdictButtons(one)),
       changeColumn("p99 before → after", "p99Seconds", latency),
       changeColumn("Load before → after", "utilization", percent),
-      figureColumn(
-        "Avoided",
-        (one) => one.realisedGainSeconds,
-        (seconds) => overload(seconds ?? null),
-      ),
+      textColumn("Result", resultText, resultCell),
+      figureColumn("Gain", (one) => one.realisedGainSeconds, gain),
     ],
   }),
   decisions.length > 0 &&
     note(
-      "Before is the worst value in the period before the decision, and after the worst during the peak that it was made for. Load is the utilisation of the busiest server involved.",
+      "Before is the worst value just before the move, or in the last period for a forecast peak. After is the worst since the move took effect. Load is the utilisation of the busiest server involved.",
     ),
 ];
 
@@ -152,9 +166,10 @@ export const decisions = () => [
 ];
 
 /** @type {(summary: Summary, decision: Explanation) => Content} */
-function around({ intervalMs }, { volume, createdMs, forecast }) {
-  const reach = Math.max((forecast.at(-1)?.timeMs ?? 0) - createdMs, INTERVALS_MIN * (intervalMs ?? 10_000));
-  const [rangeMs, untilMs] = [2 * reach, createdMs + reach];
+function around({ intervalMs }, { volume, createdMs, effectiveMs, forecast }) {
+  const mark = effectiveMs == null ? { timeMs: createdMs, text: "decision" } : { timeMs: effectiveMs, text: "move" };
+  const reach = Math.max((forecast.at(-1)?.timeMs ?? 0) - mark.timeMs, INTERVALS_MIN * (intervalMs ?? 10_000));
+  const [rangeMs, untilMs] = [2 * reach, mark.timeMs + reach];
   const history = read("load", {
     scope: "volume",
     name: volume,
@@ -162,7 +177,7 @@ function around({ intervalMs }, { volume, createdMs, forecast }) {
     untilMs,
     stepMs: stepFor(rangeMs, intervalMs),
   });
-  return loadCharts(history, untilMs - rangeMs, untilMs, { marks: [{ timeMs: createdMs, text: "decision" }] });
+  return loadCharts(history, untilMs - rangeMs, untilMs, { marks: [mark] });
 }
 
 /** @type {(decision: Explanation) => HTMLElement} */
@@ -171,7 +186,6 @@ const reasons = (decision) =>
     Volume: volumeLink(decision.volume),
     Reason: decision.roomFor ? `${decision.reason} for ${decision.roomFor}` : decision.reason,
     Action: decision.action === "copy" ? `copy ${bytes(decision.bytes)}` : "hand over primaries, without a copy",
-    Decided: time(decision.createdMs),
     ...(decision.proximity
       ? {
           Towards: `${decision.proximity.host} (${decision.proximity.arrival})`,
@@ -183,13 +197,26 @@ const reasons = (decision) =>
     Model: decision.model,
     "Assumed inputs": decision.assumed ? decision.assumed.join("; ") || "none" : "not recorded",
     "SLO (p99)": decision.sloP99Seconds == null ? "none" : latency(decision.sloP99Seconds),
-    Affinity: Object.entries(decision.affinity)
-      .map(([term, value]) => `${term} ${number(value, term === "score" ? 0 : 2)}`)
-      .join(", "),
+    "Affinity score": `${scoreText(decision.affinity)}. ${decision.scoreEffect}`,
   });
 
 /** @type {(decision: Explanation) => Content} */
-const destinations = ({ destinations, destinationsOmitted }) => [
+const outcome = (decision) => [
+  element("p", {}, decision.outcome),
+  localList(decision.history, {
+    id: "steps",
+    order: "",
+    brief: true,
+    empty: "No step was recorded.",
+    columns: [
+      { title: "Time", cell: (one) => time(one.timeMs) },
+      { title: "Step", cell: (one) => one.text, style: "prose" },
+    ],
+  }),
+];
+
+/** @type {(decision: Explanation) => Content} */
+const destinations = ({ destinations, destinationsOmitted, assessedSegment }) => [
   localList(destinations, {
     id: "destinations",
     order: "",
@@ -201,6 +228,7 @@ const destinations = ({ destinations, destinationsOmitted }) => [
       { ...textColumn("Verdict", (one) => one.description), style: "prose" },
     ],
   }),
+  assessedSegment != null && note(`These verdicts are for segment ${assessedSegment}.`),
   destinationsOmitted > 0 && note(`${destinationsOmitted} more ranked lower.`),
 ];
 
@@ -226,15 +254,16 @@ export function decision(summary, id) {
       "p99 before → after": figure(change(one, "p99Seconds", latency), "the volume's worst interval"),
       "Load before → after": figure(change(one, "utilization", percent), "the busiest server involved"),
       [one.proximity ? "Waiting avoided" : "Overload avoided"]: figure(
-        overload(one.realisedGainSeconds),
-        `${overload(one.promisedGainSeconds)} expected`,
+        gain(one.realisedGainSeconds),
+        one.promisedGainSeconds > 0 ? `${gain(one.promisedGainSeconds)} expected` : "no gain was expected",
       ),
       Move: figure(move(one), plural(one.segments, "segment")),
     }),
+    panel("Outcome", undefined, outcome(one)),
     panel("The volume's load before and after", undefined, around(summary, one)),
     columns(
       "why",
-      panel("Why", undefined, reasons(one)),
+      panel("Why", undefined, [element("p", {}, one.why), reasons(one)]),
       panel("Destinations considered", undefined, destinations(one)),
     ),
     one.forecast.length > 1 &&
@@ -251,8 +280,7 @@ export function decision(summary, id) {
     actions({
       Explain: command("explain decision", [one.id]),
       Approve: one.state === "pending" && command("decision approve", [one.id]),
-      [one.state === "pending" ? "Reject" : "Undo"]:
-        (one.state === "pending" || hasStarted(one.state)) && command("decision veto", [one.id]),
+      [one.canUndo ? "Undo" : "Veto"]: (one.state === "pending" || one.canUndo) && command("decision veto", [one.id]),
     }),
   ]);
   return [

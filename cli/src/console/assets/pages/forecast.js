@@ -38,8 +38,7 @@ function moves(nowMs) {
   const decided = (read("decisions").value?.items ?? []).flatMap((one) => {
     const isPlanned = one.state === "pending" || running.has(one.id) || (one.state === "shadow" && one.peakMs > nowMs);
     if (!isPlanned && (!hasStarted(one.state) || /^(roll|cancel)/.test(one.migrationState ?? ""))) return [];
-    const verb =
-      one.state === "pending" ? "decision approve" : one.state === "shadow" ? "explain decision" : "decision veto";
+    const verb = one.state === "pending" ? "decision approve" : one.canUndo ? "decision veto" : "explain decision";
     const timeMs = isPlanned ? Math.max(one.peakMs, nowMs) : one.createdMs;
     const shown = isPlanned ? { state: stateBadge(one), command: command(verb, [one.id]) } : { state: "", command: "" };
     return [{ ...one, ...shown, name: `Decision ${one.id}`, href: address("decisions", one.id), timeMs, isPlanned }];

@@ -1,6 +1,7 @@
 // One volume: its health, load, placement, snapshots and backups.
 
 import { actionButton, buttons } from "../actions/buttons.js";
+import { scoreFacts } from "../affinity.js";
 import { legend, timeChart } from "../chart.js";
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
@@ -184,7 +185,8 @@ export function forecastChart(measured, forecast, marks) {
 }
 
 /** @type {(forecast: Forecast, marks: Mark[]) => Content} */
-function outlook({ history, forecast, intervalMs, model, periodMs, nextPeakMs, score, hold }, marks) {
+function outlook(shown, marks) {
+  const { history, forecast, intervalMs, model, periodMs, nextPeakMs, hold } = shown;
   if (forecast.length === 0) {
     return empty(
       `There is no forecast yet. The planner makes one after a whole interval of ${duration(intervalMs)} with load.`,
@@ -194,7 +196,7 @@ function outlook({ history, forecast, intervalMs, model, periodMs, nextPeakMs, s
     Rhythm: periodMs ? `every ${duration(periodMs)}` : "none found",
     "Next peak": nextPeakMs ? (nextPeakMs < forecast[0].timeMs ? "under way" : time(nextPeakMs)) : "none expected",
     Model: model,
-    "Affinity score": `${number(score)} of 100`,
+    ...scoreFacts(shown),
     "Not moved because": hold,
   };
   return [facts(pairs, "inline"), forecastChart(history, forecast, marks)];
@@ -211,7 +213,9 @@ function accessMap({ cells, cellBytes, sizeBytes, complete, prediction }) {
     const cell = byOffset.get(index * cellBytes);
     const stored = Object.entries(cell?.tierBytes ?? {}).filter(([, size]) => size > 0);
     for (const [tier, size] of stored) tiers[tier] = (tiers[tier] ?? 0) + size;
-    const level = cell && Math.ceil((HEAT_LEVELS * Math.log1p(cell.accesses)) / Math.log1p(hottest));
+    // Only hot data gets the darkest shades, so that a cold volume looks cold.
+    const darkest = cell?.classBytes.hot ? HEAT_LEVELS : cell?.classBytes.warm ? Math.ceil(HEAT_LEVELS / 2) : 1;
+    const level = cell && Math.min(darkest, Math.ceil((HEAT_LEVELS * Math.log1p(cell.accesses)) / Math.log1p(hottest)));
     const detail = cell
       ? `${measure(cell.accesses)} recent accesses, on ${stored.map(([tier]) => tier).join(" and ")}`
       : "no data";

@@ -112,6 +112,37 @@ fn a_copy_moves_one_replica_of_hot_segments_if_beneficial_and_allowed() {
 }
 
 #[test]
+fn a_request_that_moves_nothing_names_its_one_obstacle() {
+    use crate::planner::Obstacle;
+    let server = |name: &str, verdict| Obstacle::Server(name.to_owned(), verdict);
+    let cases: [(Case, Obstacle); 5] = [
+        (("full", |c, _| c.servers[0].spare_bytes = 0), server("s0", CandidateVerdict::NoSpace)),
+        (("busy", |c, _| c.servers[0].background = 0.5), server("s0", CandidateVerdict::NoReserve)),
+        (
+            ("cordoned", |c, _| c.servers[0].accepting = false),
+            server("s0", CandidateVerdict::Unavailable),
+        ),
+        (
+            ("a member is down", |c, _| {
+                c.volumes[0].segments.truncate(1);
+                c.servers[3].accepting = false;
+            }),
+            server("s3", CandidateVerdict::Unavailable),
+        ),
+        (
+            ("in repair", |c, _| c.volumes[0].segments.iter_mut().for_each(|s| s.fixed = true)),
+            Obstacle::Fixed,
+        ),
+    ];
+    for ((case, change), obstacle) in cases {
+        let mut cluster = far_volume(30.0);
+        let mut reader = reader(&cluster, 0, 0);
+        change(&mut cluster, &mut reader);
+        assert_eq!(follow_now(&cluster, &timeline(), &policy(), &reader), Err(obstacle), "{case}");
+    }
+}
+
+#[test]
 fn a_copy_keeps_the_zones_apart_and_a_standby_never_takes_the_running_programs_primary() {
     let shares_zone =
         |cluster: &mut Cluster| cluster.servers[0].domains = cluster.servers[1].domains;

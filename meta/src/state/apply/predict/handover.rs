@@ -14,28 +14,35 @@ use crate::state::{
     migration::member_on,
     outcome::{Applied, Outcome, Rejected},
     predict::{Day, DecisionRow, Recommendation, SegmentMove, Status},
+    rows::ServerRow,
     table::Single,
 };
 
 const REASON: &str = "planner decision";
+const MOVED: &str = "its segments have moved since";
 
-/// The change that hands a segment from one server to another, if the segment is healthy and still led by `from`.
+/// The change that hands a segment from one server to another, or the reason why it is impossible.
 fn change(
     state: &ClusterState,
     segment: SegmentId,
     [from, to]: [&[ServerId]; 2],
     actor: &str,
-) -> Option<ChangeSet> {
-    let record = state.segment(segment)?;
-    let &from = from.first()?;
-    let &to = to.first()?;
-    let is_possible = is_settled(record)
-        && from != to
-        && record.primary_member().server == from
-        && state.migrations.intent(segment).is_none()
-        && state.servers.get(&to).is_some_and(|row| !row.gives_away());
-    let successor = member_on(record, to).filter(|_| is_possible)?;
-    Some(ChangeSet::of(record, SetChange::Handover { to: successor.replica }, actor, REASON))
+) -> Result<ChangeSet, &'static str> {
+    let record = state.segment(segment).ok_or(MOVED)?;
+    let (&from, &to) = from.first().zip(to.first()).ok_or(MOVED)?;
+    let is_in_place = from != to && record.primary_member().server == from;
+    let successor = member_on(record, to).filter(|_| is_in_place).ok_or(MOVED)?;
+    if state.migrations.intent(segment).is_some() {
+        Err("its segments are migrating")
+    } else if !record.is_active() {
+        Err("its segments are not serving I/O yet; retry in a moment")
+    } else if !is_settled(record) {
+        Err("its segments are being repaired")
+    } else if state.servers.get(&to).is_none_or(ServerRow::gives_away) {
+        Err("the receiving server is being drained, or is much slower than its peers")
+    } else {
+        Ok(ChangeSet::of(record, SetChange::Handover { to: successor.replica }, actor, REASON))
+    }
 }
 
 fn forward(
@@ -43,8 +50,17 @@ fn forward(
     volume: VolumeId,
     step: &SegmentMove,
     actor: &str,
-) -> Option<ChangeSet> {
+) -> Result<ChangeSet, &'static str> {
     change(state, SegmentId { volume, index: step.index }, [&step.source, &step.target], actor)
+}
+
+pub(super) fn backward(
+    state: &ClusterState,
+    volume: VolumeId,
+    step: &SegmentMove,
+    actor: &str,
+) -> Result<ChangeSet, &'static str> {
+    change(state, SegmentId { volume, index: step.index }, [&step.target, &step.source], actor)
 }
 
 /// Drops the moves that are no longer possible, and checks the rest against the rate limit.
@@ -57,10 +73,13 @@ fn admit(step: &Step<'_>, recommendation: &mut Recommendation) -> Result<(), Rej
         return Err(Rejected::invalid("a handover lists each segment once and keeps its members"));
     }
     recommendation.bytes = 0;
-    recommendation.moves.retain(|planned| forward(state, volume, planned, ACTOR).is_some());
+    let mut obstacle = MOVED;
+    recommendation.moves.retain(|planned| {
+        forward(state, volume, planned, ACTOR).inspect_err(|&cause| obstacle = cause).is_ok()
+    });
     if recommendation.moves.is_empty() {
         return Err(Rejected::conflict(format!(
-            "cannot hand over primaries of volume {:?}: its segments have changed or are being repaired",
+            "cannot hand over primaries of volume {:?}: {obstacle}",
             row.name
         )));
     }
@@ -74,7 +93,7 @@ fn admit(step: &Step<'_>, recommendation: &mut Recommendation) -> Result<(), Rej
 fn launch(step: &mut Step<'_>, row: DecisionRow, actor: &str) -> Outcome {
     let Recommendation { volume, ref moves, .. } = row.recommendation;
     for planned in moves {
-        if let Some(change) = forward(step.state, volume, planned, actor) {
+        if let Ok(change) = forward(step.state, volume, planned, actor) {
             change_set(step, &change)?;
         }
     }
@@ -111,16 +130,13 @@ pub(super) fn approve(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
 /// Hands back the primaries of a started decision that are still where it put them.
 pub(super) fn undo(step: &mut Step<'_>, row: &DecisionRow, actor: &str) -> Result<(), Rejected> {
     let volume = row.recommendation.volume;
+    let mut obstacle = MOVED;
     let back = |done: &SegmentMove| {
-        let segment = SegmentId { volume, index: done.index };
-        change(step.state, segment, [&done.target, &done.source], actor)
+        backward(step.state, volume, done, actor).inspect_err(|&cause| obstacle = cause).ok()
     };
     let changes: Vec<_> = row.recommendation.moves.iter().filter_map(back).collect();
     if changes.is_empty() {
-        return Err(Rejected::conflict(format!(
-            "cannot veto decision {}: its segments have moved again or are being repaired",
-            row.id
-        )));
+        return Err(Rejected::conflict(format!("cannot veto decision {}: {obstacle}", row.id)));
     }
     changes.iter().try_for_each(|change| change_set(step, change).map(drop))
 }

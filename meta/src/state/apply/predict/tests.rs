@@ -259,6 +259,23 @@ fn a_handover_waits_for_approval_and_a_veto_undoes_it() {
 }
 
 #[test]
+fn below_level_6_a_decision_is_stored_without_its_course() {
+    for (level, is_stored) in [(RELEASE_0_5 - 1, false), (RELEASE_0_5, true)] {
+        let mut world = world(Mode::Approve);
+        world.state.header.level.get_mut(&Single).unwrap().level = level;
+        run(&mut world, 1, decide(1)).unwrap();
+        run(&mut world, 1, decide(2)).unwrap();
+        run(&mut world, 2, Op::Approve { id: 1, start: start(1).into() }).unwrap();
+        run(&mut world, 3, Op::Veto { id: 1, actor: String::new() }).unwrap();
+        let choices = Choices { mode: Some(Mode::Off), ..Choices::default() };
+        run(&mut world, 4, Op::Set { choices, actor: String::new() }).unwrap();
+        for row in world.state.predict.decisions.values() {
+            assert_eq!(serde_json::to_string(row).unwrap().contains("course"), is_stored);
+        }
+    }
+}
+
+#[test]
 fn a_pinned_volume_is_not_migrated() {
     let mut world = world(Mode::Auto);
     world.state.migrations.homes.insert(VolumeId(1), Home::Anywhere);
