@@ -81,6 +81,11 @@ pub(crate) fn servers(ids: &[u64]) -> String {
     ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",")
 }
 
+/// Values separated by commas, for a field of a log line.
+pub(crate) fn joined(values: &[impl ToString]) -> String {
+    values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
 /// How tables show sizes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {

@@ -105,6 +105,11 @@ async fn print(
             events.into_iter().map(|event| SentenceRow::new(event, &names)).collect();
         return output.list(&rows);
     }
+    if output.format == Format::Table {
+        for event in &mut events {
+            event.subject = narrative::subject_of(event);
+        }
+    }
     let mut views: Vec<_> = events.into_iter().map(EventView::from).collect();
     for view in &mut views {
         view.name_hosts(&names, output.format);

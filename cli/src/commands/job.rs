@@ -38,7 +38,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::List { volume } => {
             let request = rpc::ListJobsRequest { volume: volume.unwrap_or_default() };
-            let jobs = cluster.list_jobs(request).await?.jobs;
+            let mut jobs = cluster.list_jobs(request).await?.jobs;
+            // The subject of any other job is a volume, whose name can look like an id.
+            let names = context.table_hosts().await;
+            for drain in jobs.iter_mut().filter(|job| job.kind == "drain") {
+                drain.subject = names.annotate(&drain.subject);
+            }
             context.output.list(&jobs.into_iter().map(JobView::from).collect::<Vec<_>>())
         }
         Verb::Cancel { id, force, confirmation } => {

@@ -110,10 +110,10 @@ pub(crate) async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), 
     };
     let migration = context.cluster.start_migration(request).await?;
     if args.dry_run || !args.wait {
-        return print(context, migration, args.dry_run);
+        return print(context, migration, args.dry_run).await;
     }
     let ended = wait(context, migration).await?;
-    print(context, ended.clone(), false)?;
+    print(context, ended.clone(), false).await?;
     let rpc::Migration { id, state, detail, .. } = ended;
     if state == "done" {
         return Ok(());
@@ -132,7 +132,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::List { volume } => {
             let mut all = cluster.list_migrations(rpc::Empty {}).await?.migrations;
             all.retain(|migration| volume.as_ref().is_none_or(|name| *name == migration.volume));
-            return context.output.list(&all.into_iter().map(View::from).collect::<Vec<_>>());
+            let views: Vec<_> = all.into_iter().map(View::from).collect();
+            return context.list_with_hosts(&views).await;
         }
         Verb::Show(args) => (cluster.get_migration(request(args.id)).await?, args.wait),
         Verb::Pause { id } => (cluster.pause_migration(request(id)).await?, false),
@@ -140,7 +141,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Rollback(args) => (cluster.roll_back_migration(request(args.id)).await?, args.wait),
     };
     let migration = if waits { wait(context, migration).await? } else { migration };
-    print(context, migration, detailed)
+    print(context, migration, detailed).await
 }
 
 /// Polls until the migration ends. Progress goes to stderr: a bar on a terminal, otherwise one line per state.
@@ -171,9 +172,13 @@ async fn wait(context: &Context, mut migration: rpc::Migration) -> Result<rpc::M
     Ok(migration)
 }
 
-fn print(context: &Context, migration: rpc::Migration, detailed: bool) -> Result<(), Failure> {
+async fn print(
+    context: &Context,
+    migration: rpc::Migration,
+    detailed: bool,
+) -> Result<(), Failure> {
     let view = View::from(migration);
-    context.output.one(&view)?;
+    context.one_with_hosts(&view).await?;
     if detailed && context.output.format == Format::Table {
         let SavedView { zeroes, deduplication, compression } = view.saved_bytes;
         let [sent, zeroes, deduplication, compression] =

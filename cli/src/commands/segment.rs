@@ -40,14 +40,14 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::List { volume } => {
             let volume = volume::get(context, &volume).await?;
-            list(context, volume.id).await
+            list(context, &volume).await
         }
         Verb::MovePrimary { volume, index, to } => {
-            let volume = volume::get(context, &volume).await?.id;
+            let rpc::Volume { id: volume, name, .. } = volume::get(context, &volume).await?;
             let to_server = to.resolve(context).await?;
             let request = rpc::MovePrimaryRequest { volume, index, to_server, actor: actor() };
             let segment = context.cluster.move_primary(request).await?;
-            context.output.one(&SegmentView::from(&segment))
+            context.one_with_hosts(&SegmentView::new(&segment, &name)).await
         }
         Verb::Force(args) => force::run(context, args).await,
     }
@@ -60,24 +60,26 @@ pub(crate) fn actor() -> String {
 }
 
 /// Prints the placed segments of a volume.
-pub(crate) async fn list(context: &Context, volume: u64) -> Result<(), Failure> {
-    let segments = context.cluster.placed_segments(volume).await?;
+pub(crate) async fn list(context: &Context, volume: &rpc::Volume) -> Result<(), Failure> {
+    let segments = context.cluster.placed_segments(volume.id).await?;
     // A record stays active while no server is left to take over. A program's certificate cannot list the servers.
     let servers = node::list(context).await.unwrap_or_default();
     let down: BTreeSet<_> =
         servers.iter().filter(|server| !server.alive).map(node::id_of).collect();
     let view = |segment: &rpc::Segment| {
-        let view = SegmentView::from(segment);
+        let view = SegmentView::new(segment, &volume.name);
         let record = SegmentRecord::try_from(segment).ok();
         let awaited = record.and_then(|record| record.awaited(|server| down.contains(&server.0)));
         SegmentView { active: view.active && awaited.is_none(), ..view }
     };
-    context.output.list(&segments.iter().map(view).collect::<Vec<_>>())
+    context.list_with_hosts(&segments.iter().map(view).collect::<Vec<_>>()).await
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SegmentView {
+    #[serde(skip)]
+    name: String,
     volume: u64,
     index: u32,
     epoch: u64,
@@ -97,13 +99,14 @@ struct ReplicaView {
     server: u64,
 }
 
-impl From<&rpc::Segment> for SegmentView {
-    fn from(s: &rpc::Segment) -> Self {
+impl SegmentView {
+    fn new(s: &rpc::Segment, volume_name: &str) -> Self {
         let views = |copies: &[rpc::Member]| {
             copies.iter().map(|m| ReplicaView { replica: m.replica, server: m.server }).collect()
         };
         let primary = s.members.iter().find(|m| m.replica == s.primary).map_or(0, |m| m.server);
         Self {
+            name: format!("{volume_name}#{}", s.index),
             volume: s.volume,
             index: s.index,
             epoch: s.epoch,
@@ -121,7 +124,7 @@ impl From<&rpc::Segment> for SegmentView {
 
 item! {
     "Segment" for SegmentView, |self, _|
-    name: format!("v{}.{}", self.volume, self.index);
+    name: self.name;
     let servers = |copies: &[ReplicaView]| {
         let names: Vec<_> = copies.iter().map(|c| format!("s{}", c.server)).collect();
         if names.is_empty() { "-".to_owned() } else { names.join(",") }

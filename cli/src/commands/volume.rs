@@ -259,7 +259,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Du { name } => usage::show(context, &name).await,
         Verb::Map { name } => {
             let volume = get(context, &name).await?;
-            segment::list(context, volume.id).await
+            segment::list(context, &volume).await
         }
         Verb::Trash(verb) => trash(context, verb).await,
     }

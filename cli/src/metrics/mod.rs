@@ -64,7 +64,7 @@ pub(crate) async fn serve(
         }
     };
     if let Ok(listen) = listener.local_addr() {
-        tracing::info!(%listen, "metrics");
+        tracing::info!(%listen, "serving metrics");
         if asked.is_some() {
             tidewater_proto::health::advertise_metrics(listen);
         }

@@ -130,7 +130,7 @@ async fn serve(config: ChunkserverConfig, scraping: metrics::Settings) -> Result
     let requested = figures.subscribe();
     tokio::spawn(async move {
         while destage.recv().await.is_some() {
-            tracing::info!("destage requested");
+            tracing::info!("moving the journal's data to the devices, as requested");
             if let Some(server) = &*requested.borrow() {
                 server.request_destage();
             }

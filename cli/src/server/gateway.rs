@@ -192,7 +192,7 @@ async fn serve(
     let key_directory = file.key_dir.clone();
     if let Some(path) = key_directory.as_ref().filter(|path| !path.is_dir()) {
         tracing::warn!(
-            ?path,
+            path = %path.display(),
             "key-dir is not a directory; encrypted volumes are refused until it exists"
         );
     }
@@ -235,7 +235,8 @@ async fn serve(
     });
     let exported = metrics::serve(scraping, DEFAULT_METRICS, ports, pages);
     let ready = move |listeners: &Listeners| {
-        tracing::info!(tcp = ?listeners.addresses(), ?meta, "accepting NBD clients");
+        let tcp = crate::output::joined(&listeners.addresses());
+        tracing::info!(tcp, meta = meta.join(","), "accepting NBD clients");
         crate::readiness::report();
     };
     // Every request wakes the gateway's future, and would poll these too if they were not a task.

@@ -320,6 +320,21 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
     assert!(lines.lines().count() < 64, "{lines}");
     cluster.restart(SERVER).unwrap();
     await_lines(&cluster, &["chunkservers are up", "server-restarted", "all segments are healthy"]);
+
+    let named = format!("s{victim} (");
+    assert!(lines.contains(&format!("servers={named}")), "{lines}");
+    let endpoints = cluster.endpoints().join(",");
+    let table = |words: [&str; 3]| {
+        tidewater(&[&words[..], &["--endpoint", &endpoints]].concat()).expect_code(0).stdout
+    };
+    wait_until("the outage's events", HEAL_LIMIT, || {
+        let events = table(["event", "list", "--no-headers"]);
+        let has = |kind| events.lines().any(|row| row.contains(kind) && row.contains(&named));
+        if has("server-down") && has("server-up") { Ok(()) } else { Err(events.clone()) }
+    })
+    .unwrap();
+    let map = table(["volume", "map", VOLUME]);
+    assert!(map.contains(&format!("{VOLUME}#63")) && map.contains(&named), "{map}");
 }
 
 #[test]

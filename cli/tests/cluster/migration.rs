@@ -232,7 +232,7 @@ fn a_byte_flipped_on_the_destination_after_the_copy_is_found() {
     damage(&f.scene.cluster, Daemon::Chunkserver(3), &f.data[..BLOCK]);
     f.ok("migration resume 1");
     let detail = f.await_state(1, "rolled-back");
-    assert!(detail.contains("verification of segment v1"), "{detail}");
+    assert!(detail.contains("verification of segment v#"), "{detail}");
     f.await_members(&[0, 1, 2]);
     f.load().check();
 }

@@ -73,11 +73,15 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     scene.cluster.restart(killed).expect("restarted");
     scene.await_full_redundancy();
 
-    let events = scene.cluster.control().list_events(rpc::ListEventsRequest::default());
-    let events = scene.cluster.block_on(events).expect("listed").events;
-    let summaries = events.iter().filter(|event| event.subject.ends_with(" segments"));
-    let kinds: BTreeSet<_> = summaries.map(|event| event.kind.as_str()).collect();
-    assert!(kinds.contains("member-promoted"), "summarised: {kinds:?}");
+    let summarised = scene.cluster.await_condition("the summaries", HEAL_LIMIT, |cluster| {
+        let events = cluster.control().list_events(rpc::ListEventsRequest::default());
+        let events = cluster.block_on(events).map_err(|error| error.to_string())?.events;
+        let summaries = events.iter().filter(|event| event.subject.ends_with(" segments"));
+        let kinds: BTreeSet<_> = summaries.map(|event| event.kind.as_str()).collect();
+        let is_complete = kinds.contains("learner-added") && kinds.contains("member-promoted");
+        if is_complete { Ok(()) } else { Err(format!("summarised: {kinds:?}")) }
+    });
+    summarised.expect("the repair's bursts end");
     let table = tidewater(&[
         "event",
         "list",

@@ -246,7 +246,7 @@ impl Heartbeats {
 
     fn judge_from(&self, grace_from: Millis, server: ServerId, now: Millis) -> Liveness {
         let since = self.silent_since(server).max(grace_from);
-        if self.beat(server).is_none() && self.joined_after.is_some_and(|newest| server > newest) {
+        if self.beat(server).is_none() && self.is_new(server) {
             return Liveness::Dead { since };
         }
         // A pulse that is overdue means that the leader has stalled, and has yet to notice.
@@ -261,6 +261,15 @@ impl Heartbeats {
         } else {
             Liveness::Alive
         }
+    }
+
+    fn is_new(&self, server: ServerId) -> bool {
+        self.joined_after.is_some_and(|newest| server > newest)
+    }
+
+    /// Whether the server has registered in this term, and has yet to send its first heartbeat.
+    pub(crate) fn is_starting(&self, server: ServerId) -> bool {
+        self.beat(server).is_none() && (self.is_new(server) || self.seen.contains_key(&server))
     }
 
     /// The time of the server's last heartbeat in this term, and the length of its unexcused silence.

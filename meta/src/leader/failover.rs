@@ -120,7 +120,7 @@ fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term:
         let decision = supervisor.decide(state, row, consensus.now());
         unavailable.extend(checks::programs::unavailable(name, row, &decision));
         if let Decision::Propose(transition) = decision {
-            tracing::info!(program = name, row.generation, ?transition, "program transition");
+            tracing::debug!(program = name, row.generation, ?transition, "program transition");
             ops.push(Op::Advance { name: name.clone(), generation: row.generation, transition });
         }
     }

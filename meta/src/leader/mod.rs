@@ -18,6 +18,7 @@ pub(crate) mod schedules;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod tiering;
+mod trail;
 pub(crate) mod upgrade;
 pub(crate) mod voters;
 pub(crate) mod webhooks;

@@ -3,9 +3,10 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use tidewater_proto::ids::MetaId;
 use tokio::time::MissedTickBehavior;
 
-use super::absence::AbsenceLeases;
+use super::{absence::AbsenceLeases, trail};
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, group::Group},
@@ -43,7 +44,7 @@ pub(crate) async fn run(
         }
         let term = consensus.led_term();
         if let Some(term) = term.filter(|_| term != leading) {
-            tracing::info!(node = consensus.id, term, "became the leader");
+            tracing::info!(node = %MetaId(consensus.id), term, "became the leader");
             planner = Planner::default();
             fleet.overview().detector.lead(term, consensus.now());
             lock(absence).lead(term, consensus.now());
@@ -60,7 +61,12 @@ pub(crate) async fn run(
             let sizes = |segment| telemetry.stored_bytes(segment);
             let commands = {
                 let state = &consensus.view().state;
-                plan(&mut planner, state, fleet.overview(), now, timeouts, &sizes)
+                let planned = plan(&mut planner, state, fleet.overview(), now, timeouts, &sizes);
+                // The event of a server's death must precede those of the failover that it causes.
+                let mut commands =
+                    trail::due(state, &fleet.overview().detector, now, consensus.wall_ms());
+                commands.extend(planned);
+                commands
             };
             // The next plan must see the result of this one.
             for rejected in consensus.propose_batch(commands).await {

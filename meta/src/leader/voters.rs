@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{ChangeMembers, Instant as _};
+use tidewater_proto::ids::MetaId;
 
 use crate::consensus::Consensus;
 
@@ -31,7 +32,11 @@ pub(crate) async fn run(consensus: &Consensus) {
         }
         let change = ChangeMembers::AddVoterIds(nodes.clone());
         match consensus.change_members(CHANGE_TIMEOUT, change).await {
-            Ok(()) => tracing::info!(?nodes, "promoted meta nodes to voters"),
+            Ok(()) => {
+                for &node in &nodes {
+                    tracing::info!(node = %MetaId(node), "promoted a meta node to a voter");
+                }
+            }
             Err(error) => tracing::debug!(?nodes, %error, "cannot promote the meta nodes yet"),
         }
     }

@@ -1,4 +1,7 @@
 //! Groups the events of one repair, fault or round of snapshots, even if other events come between them.
+//!
+//! An episode takes the place of its first event. It takes in no event that this would move ahead of an earlier event
+//! about the same object, so the rows keep the order in which things happened to each volume, segment and server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +15,14 @@ use crate::state::rows::EventKind;
 
 /// A longer pause ends an episode. The summary of a burst has one time for up to a minute of changes.
 const PAUSE_MS_MAX: u64 = 120_000;
+/// Only a replication lasts longer, so that an old row does not hide recent activity.
+const DURATION_MS_MAX: u64 = 600_000;
 
 /// Events that share a sentence.
 #[derive(Default)]
 struct Episode<'a> {
     events: Vec<Parsed<'a>>,
     subjects: BTreeSet<&'a str>,
-    /// The position of the last of `events` in the trail.
-    position: usize,
     /// The time of the last event or later step.
     active_ms: u64,
     /// The later steps of a replication, whose `events` are those that added the replicas.
@@ -30,6 +33,11 @@ struct Episode<'a> {
 impl Episode<'_> {
     fn is_open_at(&self, time_ms: u64) -> bool {
         self.active_ms.abs_diff(time_ms) <= PAUSE_MS_MAX
+    }
+
+    /// The time from the first event to `time_ms`.
+    fn age_at(&self, time_ms: u64) -> u64 {
+        time_ms.saturating_sub(self.events[0].event.time_ms)
     }
 
     /// The replicas that a replication has added. A second attempt on the same server does not count.
@@ -52,15 +60,19 @@ impl Episode<'_> {
                 (phrases::REPLICATED, format!(", and retired {}", counted(old, "old replica")))
             }
         };
-        sentence::write(phrase, &self.events, &remark)
+        let duration = match self.age_at(self.active_ms) {
+            ..1_000 => String::new(),
+            ms => format!(" within {}", sentence::elapsed(ms)),
+        };
+        sentence::write(phrase, &self.events, &format!("{duration}{remark}"))
     }
 
     fn to_event(&self) -> rpc::Event {
-        let mut latest = self.events[self.events.len() - 1].event.clone();
-        if self.events.iter().any(|other| other.event.actor != latest.actor) {
-            "several".clone_into(&mut latest.actor);
+        let mut first = self.events[0].event.clone();
+        if self.events.iter().any(|other| other.event.actor != first.actor) {
+            "several".clone_into(&mut first.actor);
         }
-        rpc::Event { message: self.message(), ..latest }
+        rpc::Event { message: self.message(), ..first }
     }
 }
 
@@ -69,6 +81,8 @@ impl Episode<'_> {
 struct Episodes<'a> {
     all: Vec<Episode<'a>>,
     by_topic: BTreeMap<Vec<&'a str>, usize>,
+    /// The latest episode about each subject.
+    by_subject: BTreeMap<&'a str, usize>,
     /// The latest replication of each segment.
     by_segment: BTreeMap<&'a str, usize>,
     /// The latest replication. It takes the steps whose segment is hidden in the summary of a burst.
@@ -96,24 +110,28 @@ impl<'a> Episodes<'a> {
         } else {
             return false;
         }
-        episode.active_ms = *time_ms;
+        episode.active_ms = episode.active_ms.max(*time_ms);
         true
     }
 
-    fn add(&mut self, position: usize, parsed: Parsed<'a>) {
+    fn add(&mut self, parsed: Parsed<'a>) {
         let rpc::Event { kind, subject, time_ms, .. } = parsed.event;
         // A forced recovery can lose writes, so its segment must stay visible.
         let topic = parsed.topic().filter(|_| kind != EventKind::SetForced.name());
         let latest = topic.as_ref().and_then(|topic| self.by_topic.get(topic)).copied();
+        let is_replication = kind == EventKind::LearnerAdded.name();
         let continued = latest.filter(|&index| {
             let episode = &self.all[index];
             // One repair can add several replicas to a segment. Any other repetition is a new occurrence.
-            let may_repeat = parsed.burst.is_some() || kind == EventKind::LearnerAdded.name();
+            let may_repeat = parsed.burst.is_some() || is_replication;
             // Separate snapshots with one name must not read as a consistent group.
             let is_separate = kind == EventKind::SnapshotChanged.name()
                 && episode.active_ms != *time_ms
                 && !subject.contains("@auto-");
+            let keeps_order =
+                parsed.objects().all(|object| self.by_subject.get(object) <= Some(&index));
             episode.is_open_at(*time_ms)
+                && (is_replication || keeps_order && episode.age_at(*time_ms) <= DURATION_MS_MAX)
                 && !is_separate
                 && (may_repeat || !episode.subjects.contains(subject.as_str()))
         });
@@ -122,21 +140,41 @@ impl<'a> Episodes<'a> {
             self.all.len() - 1
         });
         self.by_topic.extend(topic.map(|topic| (topic, index)));
-        if kind == EventKind::LearnerAdded.name() {
+        if parsed.burst.is_none() {
+            let latest = self.by_subject.entry(subject).or_default();
+            *latest = index.max(*latest);
+        }
+        if is_replication {
             self.replication = Some(index);
             if parsed.burst.is_none() {
                 self.by_segment.insert(subject, index);
             }
         }
         let episode = &mut self.all[index];
-        episode.position = position;
-        episode.active_ms = *time_ms;
+        episode.active_ms = episode.active_ms.max(*time_ms);
         episode.subjects.insert(subject);
         episode.events.push(parsed);
     }
 }
 
-/// Returns one event for each episode, with a `message` that describes all of it. Both lists are oldest first.
+/// Moves each summary back to where its burst began, which is after the last event of the same kind and reason. The
+/// trail has a summary at the end of its burst, and so after the later steps of the changes that it counts.
+fn in_order_of_onset(events: &[rpc::Event]) -> impl Iterator<Item = Parsed<'_>> {
+    let mut last_similar = BTreeMap::new();
+    let mut ordered = Vec::new();
+    for (position, event) in events.iter().enumerate() {
+        let parsed = Parsed::new(event);
+        let onset = last_similar.entry((&event.kind, &event.reason)).or_insert(position);
+        if parsed.burst.is_none() {
+            *onset = position;
+        }
+        ordered.push((*onset, parsed));
+    }
+    ordered.sort_by_key(|&(onset, _)| onset);
+    ordered.into_iter().map(|(_, parsed)| parsed)
+}
+
+/// Returns the first event of each episode, with a `message` that describes all of it. Both lists are oldest first.
 pub fn combine(events: &[rpc::Event]) -> Vec<rpc::Event> {
     combine_matching(events, |_| true)
 }
@@ -147,12 +185,11 @@ pub(crate) fn combine_matching(
     matches: impl Fn(&rpc::Event) -> bool,
 ) -> Vec<rpc::Event> {
     let mut episodes = Episodes::default();
-    for (position, parsed) in events.iter().map(Parsed::new).enumerate() {
+    for parsed in in_order_of_onset(events) {
         if !episodes.add_step(&parsed) {
-            episodes.add(position, parsed);
+            episodes.add(parsed);
         }
     }
-    episodes.all.sort_by_key(|episode| episode.position);
     let matching = episodes.all.iter().filter_map(|episode| {
         let combined = episode.to_event();
         let is_match = matches(&combined) || episode.events.iter().any(|one| matches(one.event));

@@ -5,6 +5,7 @@
 //! Each sentence is therefore generated when its event is read. This also works for events of earlier releases.
 
 mod episodes;
+mod hosts;
 mod names;
 mod pattern;
 mod phrases;
@@ -14,7 +15,9 @@ mod tests;
 
 pub use episodes::combine;
 pub(crate) use episodes::combine_matching;
+pub use hosts::{mentioned_hosts, with_hosts};
 pub(crate) use names::VolumeNames;
+pub use names::subject_of;
 pub use sentence::describe;
 #[cfg(test)]
 pub(crate) use tests::has_sentence;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::phrases;
 use crate::state::{
@@ -24,7 +24,22 @@ impl<'a> VolumeNames<'a> {
         Self { state, purged: purged.collect() }
     }
 
-    pub(crate) fn of(&self, event: &EventRow) -> Option<&'a str> {
+    /// The stored event with the name of its volume, and without a message.
+    pub(crate) fn event(&self, row: &EventRow) -> rpc::Event {
+        rpc::Event {
+            revision: row.revision,
+            time_ms: row.time_ms,
+            kind: row.kind.name().to_owned(),
+            actor: row.actor.clone(),
+            reason: row.reason.clone(),
+            subject: row.subject.clone(),
+            detail: row.detail.clone(),
+            volume: self.of(row).unwrap_or_default().to_owned(),
+            message: String::new(),
+        }
+    }
+
+    fn of(&self, event: &EventRow) -> Option<&'a str> {
         let (volume, _) = event.subject.split_once('.')?;
         let id = VolumeId(volume.strip_prefix('v')?.parse().ok()?);
         // A volume's name can look like a segment's id.
@@ -33,5 +48,13 @@ impl<'a> VolumeNames<'a> {
         }
         let existing = self.state.volumes.get(&id).map(|row| row.name.as_str());
         existing.or_else(|| self.purged.get(volume).copied())
+    }
+}
+
+/// The event's subject, with a segment named as `VOLUME#INDEX` if its volume is known.
+pub fn subject_of(event: &rpc::Event) -> String {
+    match event.subject.split_once('.') {
+        Some((_, index)) if !event.volume.is_empty() => format!("{}#{index}", event.volume),
+        _ => event.subject.clone(),
     }
 }

@@ -7,6 +7,7 @@ use crate::state::rows::EventKind as Kind;
 ///
 /// A sentence can use the pattern's placeholders, `{reason}`, and the subject: bare as `{subject}`, or quoted as
 /// `{name}`. Events are combined only if their sentence has the subject as `{segments}`, `{snapshots}` or `{volumes}`.
+/// Combined events agree in every placeholder except `{servers}`, which lists the servers of them all.
 #[rustfmt::skip]
 const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::ClusterCreated, "", "Created cluster {subject}"),
@@ -18,9 +19,14 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::LayoutChanged, "chosen {role}", "Meta node {subject} was chosen {role}"),
     (Kind::ServerRegistered, "{address}", "Chunkserver {subject} joined at {address}"),
     (Kind::ServerRestarted, "{}", "Chunkserver {subject} restarted"),
+    (Kind::ServerDown, "shutdown", "Chunkserver {subject} is shutting down"),
+    (Kind::ServerDown, "no heartbeats", "Chunkserver {subject} is down: the meta leader receives no heartbeats from it"),
+    (Kind::ServerUp, "after {elapsed} ms", "Chunkserver {subject} is up again after {elapsed}"),
     (Kind::ServerCordoned, "", "Cordoned chunkserver {subject}"),
     (Kind::ServerUncordoned, "", "Uncordoned chunkserver {subject}"),
     (Kind::ServerDrained, "", "Started to drain chunkserver {subject}"),
+    (Kind::ServerDrainEnded, "finished", "Finished draining chunkserver {subject}, which holds no data now"),
+    (Kind::ServerDrainEnded, "cancelled", "Cancelled the drain of chunkserver {subject}"),
     (Kind::ServerSlow, "", "Chunkserver {subject} became much slower than its peers"),
     (Kind::ServerWell, "", "Chunkserver {subject} is as fast as its peers again"),
     (Kind::ServerRemoved, "{}", "Removed chunkserver {subject}"),
@@ -48,12 +54,18 @@ const PHRASES: &[(Kind, &str, &str)] = &[
     (Kind::HandoverChanged, "to host {host}", "The handover of volume {name} to host {host} is {reason}"),
     (Kind::HandoverChanged, "{cause}", "The handover of volume {name} has {reason}: {cause}"),
     (Kind::SegmentPlaced, "{} of {servers}", "Placed {segments} on {servers}"),
-    (Kind::MemberRemoved, "{} of {servers}", "Took a replica of {segments} out of service, leaving those on {servers}"),
-    (Kind::MemberLost, "{} of {servers}", "Lost a replica of {segments}, leaving those on {servers}"),
-    (Kind::MemberDamaged, "{} of {servers}", "Found a damaged replica of {segments}, leaving those on {servers}"),
-    (Kind::MemberPromoted, "{} of {servers}", "A replica of {segments} caught up; the replicas are on {servers}"),
-    (Kind::PromotionWithdrawn, "{}", "Started a new epoch of {segments} with the same replicas"),
+    (Kind::MemberRemoved, "on {server}: {}", "Took the replica on {server} of {segments} out of service"),
+    (Kind::MemberRemoved, "{}", "Took a replica of {segments} out of service"),
+    (Kind::MemberLost, "on {server}: {}", "Lost the replica on {server} of {segments}"),
+    (Kind::MemberLost, "{}", "Lost a replica of {segments}"),
+    (Kind::MemberDamaged, "on {server}: {}", "Found damage in the replica on {server} of {segments}"),
+    (Kind::MemberDamaged, "{}", "Found a damaged replica of {segments}"),
+    (Kind::MemberPromoted, "on {server}: {}", "The replica on {server} of {segments} caught up"),
+    (Kind::MemberPromoted, "{}", "A replica of {segments} caught up"),
+    (Kind::PromotionWithdrawn, "{}", "Reactivated {segments} with the same replicas"),
+    (Kind::PrimaryMoved, "on {server}: {} primary {servers} of {}", "Moved the primary of {segments} from {server} to {servers}"),
     (Kind::PrimaryMoved, "{} primary {servers} of {}", "Moved the primary of {segments} to {servers}"),
+    (Kind::PrimaryReplaced, "on {server}: {} primary {servers} of {}", "Failed over {segments} from {server} to {servers}"),
     (Kind::PrimaryReplaced, "{} primary {servers} of {}", "Failed over {segments} to {servers}"),
     (Kind::SetForced, "{} primary {servers} of {}", "Forced {segments} onto {servers}"),
     (Kind::SetRecovering, "{} primary {servers} of {}", "Started to recover {segments} from {servers}"),
@@ -125,9 +137,18 @@ const PHRASES: &[(Kind, &str, &str)] = &[
 pub(super) const REPLICATED: &str = "Replicated {segments} to {servers}";
 /// The stored reason for retiring the replica that a repair has replaced.
 pub(super) const REPLACED: &str = "set is full";
+/// The stored reason for removing the replica that a drain has replaced.
+const DRAINED: &str = "a replacement replica has joined";
 
 /// The sentence for an event, and the values in its detail.
-pub(super) fn find<'a>(kind: &str, detail: &'a str) -> Option<(&'static str, Captures<'a>)> {
+pub(super) fn find<'a>(
+    kind: &str,
+    reason: &str,
+    detail: &'a str,
+) -> Option<(&'static str, Captures<'a>)> {
+    // Below feature level 6, a drain moves a primary with the same kind of event as a failover.
+    let is_drain = kind == Kind::PrimaryReplaced.name() && reason == DRAINED;
+    let kind = if is_drain { Kind::PrimaryMoved.name() } else { kind };
     let mut rows = PHRASES.iter().filter(|(own, ..)| own.name() == kind);
     rows.find_map(|&(_, stored, sentence)| Some((sentence, pattern::parse(stored, detail)?)))
 }
@@ -156,7 +177,11 @@ pub(super) fn reason<'a>(kind: &str, stored: &'a str) -> Option<&'a str> {
         "member is dead" => "the replica's server was down",
         "primary is dead" => "the primary's server was down",
         "learner is dead" => "the new replica's server was down",
-        "member is gone" => "a replica was missing",
+        "member is gone" => "another replica was needed",
+        "member's server is slow" => "the replica's server was slow",
+        "member's server is shutting down" => "the replica's server was shutting down",
+        "learner's server is slow or drained" => "the new replica's server was slow or draining",
+        "learner's server has no space" => "the new replica's server had no space",
         "former member is back" => "an outdated replica had to catch up",
         REPLACED => "enough other replicas exist",
         other => other,

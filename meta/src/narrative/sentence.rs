@@ -30,11 +30,11 @@ pub(super) struct Parsed<'a> {
 impl<'a> Parsed<'a> {
     pub(super) fn new(event: &'a rpc::Event) -> Self {
         let is_about_segment = phrases::is_about_segment(&event.kind, &event.reason);
-        let count = event.subject.strip_suffix(" segments").filter(|_| is_about_segment);
-        let burst = count.and_then(|count| count.parse().ok());
+        let count = event.subject.split_once(" segment").filter(|_| is_about_segment);
+        let burst = count.and_then(|(count, _)| count.parse().ok());
         let summary = pattern::parse("summary of a burst; latest {}: {detail}", &event.detail);
         let detail = summary.map_or(event.detail.as_str(), |captures| captures[1].1);
-        let (phrase, captures) = phrases::find(&event.kind, detail)
+        let (phrase, captures) = phrases::find(&event.kind, &event.reason, detail)
             .unwrap_or_else(|| (UNKNOWN, vec![("kind", &event.kind), ("detail", detail)]));
         Self { event, phrase, captures, is_about_segment, burst }
     }
@@ -61,6 +61,13 @@ impl<'a> Parsed<'a> {
 
     pub(super) fn capture(&self, name: &str) -> &'a str {
         self.captures.iter().find(|(own, _)| *own == name).map_or("", |&(_, value)| value)
+    }
+
+    /// The event's subject, and the volume and the server to which that subject belongs.
+    pub(super) fn objects(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let volume = self.snapshot().map_or(self.event.volume.as_str(), |(volume, _)| volume);
+        let objects = [self.event.subject.as_str(), volume, self.capture("server")];
+        objects.into_iter().filter(|object| !object.is_empty())
     }
 
     /// The names of the volume and of the snapshot.
@@ -104,7 +111,10 @@ pub(super) fn write(phrase: &str, events: &[Parsed<'_>], remark: &str) -> String
         },
         "servers" => {
             let servers = events.iter().flat_map(|event| event.capture("servers").split(' '));
-            list(&servers.map(str::to_owned).collect())
+            let named = list(&servers.map(str::to_owned).collect());
+            // A summary has only the servers of its latest change.
+            let is_partial = events.iter().any(|event| event.changes() > 1);
+            if is_partial { format!("servers including {named}") } else { named }
         }
         name => with_unit(name, first.capture(name)),
     });
@@ -118,12 +128,19 @@ fn with_unit(placeholder: &str, value: &str) -> String {
     match (placeholder, value.parse()) {
         ("size", Ok(bytes)) => ByteSize(bytes).to_string(),
         ("span", Ok(ms)) => Span(Duration::from_millis(ms)).to_string(),
+        ("elapsed", Ok(ms)) => elapsed(ms),
         ("replicas" | "devices" | "hosts" | "certificates", Ok(count)) => {
             counted(count, placeholder.trim_end_matches('s'))
         }
         ("instance", _) => format!("{value:?}"),
         _ => value.to_owned(),
     }
+}
+
+/// A measured duration, rounded up to seconds or, if it is long, to minutes.
+pub(super) fn elapsed(ms: u64) -> String {
+    let unit_ms = if ms > 600_000 { 60_000 } else { 1_000 };
+    Span(Duration::from_millis(ms.max(1).div_ceil(unit_ms).saturating_mul(unit_ms))).to_string()
 }
 
 fn segments(events: &[Parsed<'_>]) -> String {

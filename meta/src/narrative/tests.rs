@@ -5,7 +5,7 @@ use super::{combine, describe, pattern, phrases};
 use crate::state::rows::EventRow;
 
 pub(crate) fn has_sentence(row: &EventRow) -> bool {
-    phrases::find(row.kind.name(), &row.detail).is_some()
+    phrases::find(row.kind.name(), &row.reason, &row.detail).is_some()
 }
 
 fn event(kind: &str, subject: &str, reason: &str, detail: &str) -> rpc::Event {
@@ -40,11 +40,11 @@ fn repair(segments: u64) -> Vec<rpc::Event> {
 #[test]
 fn a_slow_repair_is_one_row_that_shows_its_progress() {
     let events = repair(60);
-    let done = r#"Replicated 60 segments of volume "db" to s4, and retired 60 old replicas: a replica was missing."#;
+    let done = r#"Replicated 60 segments of volume "db" to s4 within 10h, and retired 60 old replicas: another replica was needed."#;
     assert_eq!(messages(&events), [done]);
     let retried = [&events[..1], &events[..]].concat();
     assert_eq!(messages(&retried), [done]);
-    let running = r#"Started to replicate 3 segments of volume "db" to s4, with 2 of 3 complete: a replica was missing."#;
+    let running = r#"Started to replicate 3 segments of volume "db" to s4 within 20m, with 2 of 3 complete: another replica was needed."#;
     assert_eq!(messages(&events[..7]), [running]);
 }
 
@@ -69,8 +69,75 @@ fn a_burst_is_counted_but_not_attributed_to_a_volume() {
     ];
     assert_eq!(
         messages(&events),
-        [r#"Placed 71 segments (at least 1 of volume "db") on s1 and s2."#]
+        [r#"Placed 71 segments (at least 1 of volume "db") on servers including s1 and s2."#]
     );
+}
+
+#[test]
+fn a_repair_is_one_row_although_its_summaries_come_last() {
+    let summary = |kind, count, reason, latest| {
+        let detail = format!("summary of a burst; latest v9.9: {latest}");
+        event(kind, count, reason, &detail)
+    };
+    let promoted = "on s4: e3 primary s2 of s2 s3 s4";
+    let events = [
+        event("learner-added", "v9.0", "member is gone", "c7 on s4"),
+        event("member-promoted", "v9.1", "caught-up", promoted),
+        summary("member-promoted", "2 segments", "caught-up", promoted),
+        summary("learner-added", "2 segments", "member is gone", "c8 on s4"),
+    ];
+    let done = r#"Replicated 3 segments (at least 1 of volume "db") to servers including s4: another replica was needed."#;
+    assert_eq!(messages(&events), [done]);
+}
+
+#[test]
+fn a_row_has_the_place_and_time_of_its_first_event_and_states_its_duration() {
+    let failover = |id, time_ms| rpc::Event {
+        time_ms,
+        ..event("primary-replaced", id, "", "on s1: e2 primary s2 of s2 s3")
+    };
+    let cordon = event("server-cordoned", "s4", "", "");
+    let rows = combine(&[failover("v9.0", 1_000), cordon, failover("v9.1", 41_000)]);
+    let failed_over = r#"Failed over 2 segments of volume "db" from s1 to s2 within 40s."#;
+    assert_eq!((rows[0].time_ms, rows[0].message.as_str()), (1_000, failed_over));
+
+    let each_minute: Vec<_> = (0..15).map(|n| (format!("v9.{n}"), n * 60_000)).collect();
+    let lasting: Vec<_> = each_minute.iter().map(|(id, ms)| failover(id.as_str(), *ms)).collect();
+    assert_eq!(messages(&lasting).len(), 2, "an old row does not hide recent events");
+}
+
+#[test]
+fn rows_keep_the_order_of_the_events_about_each_volume() {
+    let attached = |volume| event("attached", volume, "", "session 1");
+    let detached = |volume| event("detached", volume, "", "session 1");
+    let of_volumes = |event| rpc::Event { volume: String::new(), ..event };
+    let events = [detached("a"), attached("a"), attached("b"), detached("b")].map(of_volumes);
+    let rows = [
+        r#"Ended an attachment of volume "a"."#,
+        r#"Attached volumes "a" and "b"."#,
+        r#"Ended an attachment of volume "b"."#,
+    ];
+    assert_eq!(messages(&events), rows);
+}
+
+#[test]
+fn different_outages_have_their_own_rows() {
+    let removed = |id, server| {
+        event("member-removed", id, "", &format!("on {server}: e2 primary s1 of s1 s4"))
+    };
+    let events = [
+        removed("v9.0", "s2"),
+        removed("v9.1", "s3"),
+        event("server-up", "s3", "", "after 1500 ms"),
+        removed("v9.2", "s3"),
+    ];
+    let rows = [
+        r#"Took the replica on s2 of segment 0 of volume "db" out of service."#,
+        r#"Took the replica on s3 of segment 1 of volume "db" out of service."#,
+        "Chunkserver s3 is up again after 2s.",
+        r#"Took the replica on s3 of segment 2 of volume "db" out of service."#,
+    ];
+    assert_eq!(messages(&events), rows);
 }
 
 #[test]

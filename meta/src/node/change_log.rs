@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::{health::LISTED_MAX, ids::ServerId};
+use tidewater_proto::{
+    health::LISTED_MAX,
+    ids::{MetaId, ServerId},
+    units::counted,
+};
 
 use super::metrics::MetaMetrics;
 use crate::{
@@ -14,8 +18,12 @@ use crate::{
     diagnosis::Finding,
     fleet::{Liveness, Statuses},
     leader::health::Reviewer,
+    narrative::{self, VolumeNames},
     reports::Fleet,
-    state::rows::EventRow,
+    state::{
+        ClusterState,
+        rows::{EventKind, EventRow},
+    },
 };
 
 const TICK: Duration = Duration::from_secs(1);
@@ -45,7 +53,8 @@ pub(super) async fn run(consensus: &Consensus, fleet: &Fleet, reviewer: &Reviewe
         let metrics = MetaMetrics::of(consensus, fleet);
         if std::mem::replace(&mut logged.leader, metrics.leader) != metrics.leader {
             if let Some(leader) = metrics.leader {
-                tracing::info!(leader, term = metrics.term, "meta leader changed");
+                let leader = readable(&consensus.view().state, &MetaId(leader).to_string());
+                tracing::info!(%leader, term = metrics.term, "meta leader changed");
             } else {
                 tracing::warn!(term = metrics.term, "no meta leader");
             }
@@ -54,7 +63,7 @@ pub(super) async fn run(consensus: &Consensus, fleet: &Fleet, reviewer: &Reviewe
             logged.servers(consensus, fleet);
             logged.events(consensus);
             logged.segments(&metrics);
-            logged.warnings(reviewer);
+            logged.warnings(consensus, reviewer);
         } else {
             logged =
                 Logged { leader: logged.leader, event: last_event(consensus), ..Logged::default() };
@@ -66,9 +75,15 @@ fn last_event(consensus: &Consensus) -> u64 {
     consensus.view().state.events.iter().next_back().map_or(0, |(&number, _)| number)
 }
 
-fn names<'a>(servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
+/// Adds hosts to the ids in `text`, and escapes its control characters, because clients choose parts of it.
+fn readable(state: &ClusterState, text: &str) -> String {
+    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
+    narrative::with_hosts(text, |id| state.host_of(id)).chars().map(escape).collect()
+}
+
+fn names<'a>(consensus: &Consensus, servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
     let names: Vec<_> = servers.map(ToString::to_string).collect();
-    (!names.is_empty()).then(|| names.join(","))
+    (!names.is_empty()).then(|| readable(&consensus.view().state, &names.join(",")))
 }
 
 impl Logged {
@@ -78,10 +93,11 @@ impl Logged {
         let down =
             all.iter().filter(|(_, status)| matches!(status.liveness, Liveness::Dead { .. }));
         let down: BTreeSet<_> = down.map(|(id, _)| id).collect();
-        if let Some(servers) = names(down.difference(&self.down)) {
+        if let Some(servers) = names(consensus, down.difference(&self.down)) {
             tracing::warn!(%servers, "chunkservers are down");
         }
-        if let Some(servers) = names(self.down.difference(&down).filter(|s| all.0.contains_key(s)))
+        if let Some(servers) =
+            names(consensus, self.down.difference(&down).filter(|s| all.0.contains_key(s)))
         {
             tracing::info!(%servers, "chunkservers are up");
         }
@@ -94,8 +110,9 @@ impl Logged {
             let newest_first = view.state.events.iter().rev();
             let new: Vec<_> =
                 newest_first.take_while(|(number, _)| **number > self.event).collect();
-            self.event = new.first().map_or(self.event, |(number, _)| **number);
-            describe(new.into_iter().rev().map(|(_, row)| row))
+            let Some(&(&newest, _)) = new.first() else { return };
+            self.event = newest;
+            describe(&view.state, new.into_iter().rev().map(|(_, row)| row))
         };
         for line in lines {
             tracing::info!("{line}");
@@ -118,7 +135,7 @@ impl Logged {
         }
     }
 
-    fn warnings(&mut self, reviewer: &Reviewer) {
+    fn warnings(&mut self, consensus: &Consensus, reviewer: &Reviewer) {
         let mut current = BTreeMap::new();
         for (finding, problems) in reviewer.raised() {
             // Raft already logs its failures to reach a meta node.
@@ -131,7 +148,9 @@ impl Logged {
         }
         let mut raised = current.iter().filter(|(key, _)| !self.warnings.contains_key(key));
         for ((code, subject), detail) in raised.by_ref().take(LINES_MAX) {
-            tracing::warn!(%code, ?subject, ?detail, "health warning raised");
+            let [subject, detail] =
+                [subject, detail].map(|text| readable(&consensus.view().state, text));
+            tracing::warn!(%code, subject, "health warning raised: {detail}");
         }
         if let more @ 1.. = raised.count() {
             tracing::warn!(more, "further health warnings raised; see `tidewater health`");
@@ -145,48 +164,56 @@ impl Logged {
     }
 }
 
-/// The log lines for a run of audit events. Texts are quoted, because clients choose some of them.
-fn describe<'a>(events: impl Iterator<Item = &'a EventRow>) -> Vec<String> {
+/// The log lines for a run of audit events: the sentences of `event list`, each followed by its kind and actor.
+fn describe<'a>(state: &ClusterState, rows: impl Iterator<Item = &'a EventRow>) -> Vec<String> {
+    let names = VolumeNames::new(state);
+    // `Logged::servers` reports these changes, also below the feature level that records them.
+    let rows = rows.filter(|row| !matches!(row.kind, EventKind::ServerDown | EventKind::ServerUp));
+    let events: Vec<_> = rows.map(|row| names.event(row)).collect();
     let mut lines = Vec::new();
-    let mut counts = BTreeMap::<_, (usize, u64)>::new();
-    for EventRow { kind, actor, reason, subject, detail, summarised, .. } in events {
-        let (shown, omitted) = counts.entry(kind.name()).or_default();
-        if *shown == LINES_MAX {
-            *omitted += (*summarised).max(1);
-            continue;
+    let mut counts = BTreeMap::<_, usize>::new();
+    for event in narrative::combine(&events) {
+        let count = counts.entry(event.kind.clone()).or_default();
+        *count += 1;
+        if *count <= LINES_MAX {
+            let line = format!("{} event={} actor={}", event.message, event.kind, event.actor);
+            lines.push(readable(state, &line));
         }
-        *shown += 1;
-        let fields = [("detail", detail), ("actor", actor), ("reason", reason)].into_iter();
-        let fields = fields.filter(|(_, text)| !text.is_empty());
-        let fields: Vec<_> = fields.map(|(name, text)| format!("{name}={text:?}")).collect();
-        lines.push(format!("{} {subject:?} {}", kind.name(), fields.join(" ")));
     }
-    let omitted = counts.into_iter().filter(|(_, (_, omitted))| *omitted > 0);
-    lines.extend(omitted.map(|(kind, (_, omitted))| format!("{kind}: {omitted} more")));
+    for (kind, count) in counts.into_iter().filter(|&(_, count)| count > LINES_MAX) {
+        let omitted = counted(count - LINES_MAX, "similar line");
+        lines.push(format!("Omitted {omitted}; see `tidewater event list`. event={kind}"));
+    }
     lines
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::rows::EventKind;
+    use crate::{
+        state::command::{Command, CreateSegment},
+        testing::{World, register, segment, volume},
+    };
 
     #[test]
-    fn a_burst_of_events_is_summarised_and_hides_no_other_kind() {
-        let event = |kind| EventRow {
-            revision: 1,
-            time_ms: 0,
-            kind,
-            actor: "two\nlines".to_owned(),
-            reason: String::new(),
-            subject: "v".to_owned(),
-            detail: String::new(),
-            summarised: 0,
-        };
-        let mut events = vec![event(EventKind::MemberRemoved); 10_000];
-        events.push(event(EventKind::VolumeCreated));
-        let lines = describe(events.iter());
-        let rest = [r#"volume-created "v" actor="two\nlines""#, "member-removed: 9997 more"];
+    fn events_are_logged_as_sentences_with_names_and_a_burst_hides_no_other_kind() {
+        let mut world = World::new(1);
+        let before = world.state.events.len();
+        for number in 0..100 {
+            world.run(Command::CreateVolume(volume(&format!("db{number}"), 1))).expect("created");
+        }
+        for index in 0..2 {
+            let args = CreateSegment { segment: segment(index), servers: vec![ServerId(1)] };
+            world.run(Command::CreateSegment(args)).expect("placed");
+        }
+        let command = Command::RegisterServer(register(1, 2)).into();
+        world.run(Command::By { actor: "two\nlines".to_owned(), command }).expect("restarted");
+        let lines = describe(&world.state, world.state.events.values().skip(before));
+        let rest = [
+            r#"Placed 2 segments of volume "db0" on s1 (host-1). event=segment-placed actor=meta"#,
+            r"Chunkserver s1 (host-1) restarted. event=server-restarted actor=two\nlines",
+            "Omitted 97 similar lines; see `tidewater event list`. event=volume-created",
+        ];
         assert_eq!(lines[LINES_MAX..], rest);
     }
 }

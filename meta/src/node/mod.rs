@@ -20,6 +20,7 @@ use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 use futures::{TryStreamExt as _, future::BoxFuture};
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
+    ids::MetaId,
     rpc::{self, raft_server::RaftServer},
     tls::{self, Credentials},
 };
@@ -218,7 +219,7 @@ impl MetaNode {
         let tasks = tasks::spawn_all(&node, store, &executors);
         let server = serve(Arc::clone(&node), raft_service, listener, credentials, executors);
         let server = Some(tokio::spawn(server));
-        tracing::info!(node = node.consensus.id, %address, "meta node started");
+        tracing::info!(node = %MetaId(node.consensus.id), %address, "meta node started");
         let guard = node.consensus.closing.clone().drop_guard();
         Ok(Self { node, address, server, tasks, closed, _closing: guard, threads })
     }

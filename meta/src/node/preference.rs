@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use tidewater_proto::ids::MetaId;
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep, timeout},
@@ -73,7 +74,7 @@ pub(super) async fn run(consensus: &Consensus, config: &MetaConfig) {
         if let Some(witness) = preference.due(fit, config.witness_lead_after_ms, consensus.now())
             && let Some(term) = consensus.led_term()
         {
-            tracing::info!(witness, "handing the leadership to the witness");
+            tracing::info!(witness = %MetaId(witness), "handing the leadership to the witness");
             hand_over(consensus, term, witness).await;
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use openraft::{impls::leader_id_std::LeaderId, raft::VoteRequest, vote::RaftLeaderId as _};
+use tidewater_proto::ids::MetaId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -32,7 +33,7 @@ pub(super) async fn run(consensus: &Consensus) {
         if Instant::now() >= earliest
             && let Some(successor) = successor(consensus)
         {
-            tracing::warn!(successor, "most meta nodes cannot dial this leader; handing over");
+            tracing::warn!(successor = %MetaId(successor), "most meta nodes cannot connect to this leader; handing the leadership over");
             hand_over(consensus, term, successor).await;
             earliest = Instant::now() + HANDOVER_GAP;
         }
@@ -52,7 +53,7 @@ fn successor(consensus: &Consensus) -> Option<u64> {
 
 pub(super) async fn hand_over(consensus: &Consensus, term: u64, successor: u64) {
     if let Err(error) = consensus.raft.trigger().transfer_leader(successor).await {
-        return tracing::warn!(%error, "cannot hand over");
+        return tracing::warn!(%error, "cannot hand the leadership over");
     }
     sleep(TRANSFER_TIMEOUT).await;
     if consensus.led_term() != Some(term) {

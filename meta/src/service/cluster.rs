@@ -14,7 +14,7 @@ use openraft::{
 use tidewater_proto::{
     feature_level::{OLDEST, SUPPORTED},
     geometry::SEGMENT_BYTES,
-    ids::ServerId,
+    ids::{MetaId, ServerId},
     meta_client::{CallTimeouts, MetaClient, endpoint},
     rpc,
 };
@@ -228,7 +228,7 @@ async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Re
     add_learner(consensus, request).await?;
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     consensus.change_members(JOIN_TIMEOUT, change).await?;
-    tracing::info!(node = id, "meta node added");
+    tracing::info!(node = %MetaId(id), "meta node added");
     Ok(rpc::Empty {})
 }
 
@@ -313,7 +313,7 @@ async fn remove_node(
     let change =
         if voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) };
     consensus.change_members(JOIN_TIMEOUT, change).await?;
-    tracing::info!(node = request.id, "meta node removed");
+    tracing::info!(node = %MetaId(request.id), "meta node removed");
     Ok(rpc::Empty {})
 }
 
@@ -370,7 +370,7 @@ pub(super) async fn list_events(
             break;
         }
         last = row.revision;
-        events.push(super::wire::event(row, &names));
+        events.push(names.event(row));
     }
     Ok(rpc::ListEventsReply { events })
 }

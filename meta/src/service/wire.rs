@@ -6,14 +6,13 @@ use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
     consensus::{Failure, Reply},
-    narrative::VolumeNames,
     state::{
         ClusterState,
         handover::Stage,
         outcome::Rejected,
         rows::{
-            AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness,
-            ProgramRow, Tier, Topology, VolumeRow,
+            AttachMode, AttachState, AttachmentRow, Device, Instance, Liveness, ProgramRow, Tier,
+            Topology, VolumeRow,
         },
         standby::Role,
     },
@@ -142,20 +141,6 @@ pub(super) fn program(name: &str, p: &ProgramRow) -> rpc::Program {
         name: name.to_owned(),
         instances: p.instances.iter().map(instance).collect(),
         created_ms: p.created_ms,
-    }
-}
-
-pub(super) fn event(e: &EventRow, names: &VolumeNames<'_>) -> rpc::Event {
-    rpc::Event {
-        revision: e.revision,
-        time_ms: e.time_ms,
-        kind: e.kind.name().to_owned(),
-        actor: e.actor.clone(),
-        reason: e.reason.clone(),
-        subject: e.subject.clone(),
-        detail: e.detail.clone(),
-        volume: names.of(e).unwrap_or_default().to_owned(),
-        message: String::new(),
     }
 }
 

@@ -179,6 +179,7 @@ pub(crate) enum Command {
     Webhooks(super::webhooks::Op),
     Inventory(super::inventory::Op),
     Settings(super::settings::Op),
+    Trail(super::trail::Op),
 }
 
 /// Creates the cluster.
@@ -446,6 +447,7 @@ impl Command {
             Self::Webhooks(_) => "webhooks",
             Self::Inventory(_) => "inventory",
             Self::Settings(_) => "settings",
+            Self::Trail(_) => "trail",
         }
     }
 }

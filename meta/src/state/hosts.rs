@@ -104,6 +104,18 @@ impl ClusterState {
         self.hosts.meta_nodes.get(&id).map(String::as_str)
     }
 
+    /// The host of a current or former chunkserver or meta node, by an id such as `s3`.
+    pub(crate) fn host_of(&self, id: &str) -> Option<&str> {
+        let number = |prefix: char| id.strip_prefix(prefix)?.parse::<u64>().ok();
+        let current = if let Some(server) = number('s') {
+            self.servers.get(&ServerId(server)).map(|row| row.topology.host.as_str())
+        } else {
+            self.meta_host(number('m')?)
+        };
+        let former = || self.hosts.former.get(&id.to_owned()).map(|row| row.host.as_str());
+        current.or_else(former).filter(|host| !host.is_empty())
+    }
+
     /// The host label of the chunkservers at the IP address of `address`, or `None` unless they all have the same label.
     pub(crate) fn host_at(&self, address: &str) -> Option<&str> {
         let ip = address.parse::<SocketAddr>().ok()?.ip();

@@ -39,6 +39,7 @@ impl Command {
             | Self::Settings(_)
             | Self::Webhooks(_)
             | Self::Inventory(_)
+            | Self::Trail(_)
             | Self::Clients(_) => RELEASE_0_5,
             Self::Failover(failover::Op::Define { definition, .. })
                 if !is_default(&definition.arguments) =>

@@ -39,6 +39,7 @@ pub(crate) mod snapshot;
 pub(crate) mod standby;
 pub(crate) mod table;
 pub(crate) mod tiering;
+pub(crate) mod trail;
 pub(crate) mod webhooks;
 
 use std::{
@@ -119,7 +120,7 @@ features! {
 
 features! {
     /// How operators learn about problems.
-    Monitoring { webhooks: webhooks::Tables, inventory: inventory::Tables }
+    Monitoring { webhooks: webhooks::Tables, inventory: inventory::Tables, trail: trail::Tables }
 }
 
 /// The result of applying the committed Raft log.

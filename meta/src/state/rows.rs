@@ -302,9 +302,12 @@ named! {
         ClusterRestored = "cluster-restored",
         ServerRegistered = "server-registered",
         ServerRestarted = "server-restarted",
+        ServerDown = "server-down",
+        ServerUp = "server-up",
         ServerCordoned = "server-cordoned",
         ServerUncordoned = "server-uncordoned",
         ServerDrained = "server-drained",
+        ServerDrainEnded = "server-drain-ended",
         ServerSlow = "server-slow",
         ServerWell = "server-well",
         ServerRemoved = "server-removed",
@@ -374,7 +377,7 @@ pub(crate) struct EventRow {
     pub(crate) reason: String,
     pub(crate) subject: String,
     pub(crate) detail: String,
-    /// Number of segment changes that this event summarises, or 0 for an ordinary event.
+    /// Number of changes that this event summarises, or 0 for an ordinary event.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) summarised: u64,
 }

@@ -181,7 +181,8 @@ async fn join(
             }
         }
         tracing::warn!(
-            ?ports,
+            first = *ports.start(),
+            last = *ports.end(),
             "all default ports are taken, so the gate uses a random one; set --listen"
         );
     }

@@ -64,7 +64,9 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     config.wait = args.wait.0;
     config.state_file = args.state_file;
     let redirector = Redirector::bind(&context.cluster, config).await?;
-    tracing::info!(tcp = ?redirector.tcp_addresses(), udp = ?redirector.udp_addresses(), "listening");
+    let [tcp, udp] =
+        [redirector.tcp_addresses(), redirector.udp_addresses()].map(crate::output::joined);
+    tracing::info!(tcp, udp, "accepting the program's clients");
     crate::readiness::report();
     stop.await;
     Ok(())

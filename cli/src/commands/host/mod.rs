@@ -1,6 +1,7 @@
 //! `tidewater host`: lists hosts, takes them out for maintenance and removes them.
 
 pub(crate) mod names;
+mod tables;
 mod view;
 
 use std::{

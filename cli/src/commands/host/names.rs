@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::{self, Write as _},
+    fmt,
     str::FromStr,
 };
 
 use tidewater_client::{Cluster, MetaError};
+use tidewater_meta::narrative;
 use tidewater_proto::rpc;
 
 use crate::{
@@ -173,7 +174,8 @@ impl HostNames {
     ) -> BTreeSet<String> {
         let mut hosts = BTreeSet::new();
         for text in texts {
-            hosts.extend(self.mentions(text).into_iter().map(|(_, host)| host.to_owned()));
+            let mentions = narrative::mentioned_hosts(text, |id| self.host_of(id));
+            hosts.extend(mentions.into_iter().map(|(_, host)| host.to_owned()));
             if format == Format::Table {
                 *text = self.annotate(text);
             }
@@ -183,35 +185,7 @@ impl HostNames {
 
     /// Adds its host to the first mention of each id, as in "s3 (node3) is down".
     pub(crate) fn annotate(&self, text: &str) -> String {
-        let mut annotated = String::new();
-        let mut copied = 0;
-        for (end, host) in self.mentions(text) {
-            let _ = write!(annotated, "{} ({host})", &text[copied..end]);
-            copied = end;
-        }
-        annotated + &text[copied..]
-    }
-
-    /// For the first mention of each id, or of one of that server's devices, returns the offset at which the mention ends,
-    /// and the host. Text in double quotes is a name and text in backticks is a command, so both are skipped.
-    fn mentions(&self, text: &str) -> Vec<(usize, &str)> {
-        const SEPARATORS: [char; 7] = [' ', ',', ';', '(', ')', '"', '`'];
-        let mut found = Vec::new();
-        let mut seen = BTreeSet::new();
-        let mut open_quote = None;
-        let mut start = 0;
-        for piece in text.split_inclusive(SEPARATORS) {
-            let word = piece.trim_end_matches(SEPARATORS).trim_end_matches([':', '.']);
-            let id = word.split_once('/').map_or(word, |(server, _)| server);
-            if let Some(host) = self.host_of(id).filter(|_| open_quote.is_none() && seen.insert(id))
-            {
-                found.push((start + word.len(), host));
-            }
-            let quote = piece.chars().next_back().filter(|last| matches!(last, '"' | '`'));
-            open_quote = if quote == open_quote { None } else { open_quote.or(quote) };
-            start += piece.len();
-        }
-        found
+        narrative::with_hosts(text, |id| self.host_of(id))
     }
 }
 

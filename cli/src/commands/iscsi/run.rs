@@ -42,6 +42,6 @@ pub(super) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     };
     let host = Host::bind(context.cluster.clone(), config)
         .map_err(|error| Failure::new(Code::Usage, error.to_string()).hint(FREE_ADDRESS))?;
-    tracing::info!(portals = ?args.listen, "listening");
+    tracing::info!(portals = crate::output::joined(&args.listen), "accepting iSCSI initiators");
     Ok(host.run(stop, crate::readiness::report).await?)
 }

@@ -40,12 +40,13 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::List { volume } => {
             let mut all = cluster.list_decisions(rpc::Empty {}).await?.decisions;
             all.retain(|decision| volume.as_ref().is_none_or(|name| *name == decision.volume));
-            return context.output.list(&all.into_iter().map(View::from).collect::<Vec<_>>());
+            let views: Vec<_> = all.into_iter().map(View::from).collect();
+            return context.list_with_hosts(&views).await;
         }
         Verb::Approve { id } => cluster.approve_decision(request(id)).await?,
         Verb::Veto { id } => cluster.veto_decision(request(id)).await?,
     };
-    context.output.one(&View::from(decision))
+    context.one_with_hosts(&View::from(decision)).await
 }
 
 #[derive(Serialize)]

@@ -136,7 +136,7 @@ async fn force_one(
 ) -> Result<(), Failure> {
     let planned = plan(context, selection).await?.pop();
     if let Some(planned) = planned.as_ref().filter(|_| args.dry_run) {
-        context.output.one(&OneView(planned))?;
+        context.one_with_hosts(&OneView(planned)).await?;
         return check_refusals(std::slice::from_ref(planned));
     }
     let name = args.volume.as_deref().unwrap_or_default();
@@ -156,7 +156,7 @@ async fn force_one(
 
     let request = request(args, vec![rpc::ForceOrder { volume, index, keep_server }]);
     let outcome = context.cluster.force_segments(request).await?.segments.pop().unwrap_or_default();
-    context.output.one(&OneView(&ForcedView::from(outcome).after(planned.as_ref())))
+    context.one_with_hosts(&OneView(&ForcedView::from(outcome).after(planned.as_ref()))).await
 }
 
 async fn force_blocked(
@@ -169,7 +169,7 @@ async fn force_blocked(
         eprintln!("note: none of the selected segments is blocked");
     }
     if args.dry_run || planned.iter().all(ForcedView::is_refused) {
-        context.output.list(&planned)?;
+        context.list_with_hosts(&planned).await?;
         return check_refusals(&planned);
     }
     let (mut results, possible): (Vec<_>, Vec<_>) =
@@ -192,7 +192,7 @@ async fn force_blocked(
     }
     // A second run skips the finished segments, so their losses must be reported even after an error.
     results.sort_by_key(ForcedView::key);
-    context.output.list(&results)?;
+    context.list_with_hosts(&results).await?;
     match failure {
         Some(failure) => Err(failure.hint("repeat the command to force the remaining segments")),
         None => check_refusals(&results),
@@ -268,7 +268,7 @@ impl From<rpc::ForceOutcome> for ForcedView {
         };
         let loss = if outcome.keeps_all_writes { Loss::None } else { Loss::Possible };
         Self {
-            segment: SegmentView::from(&outcome.segment.unwrap_or_default()),
+            segment: SegmentView::new(&outcome.segment.unwrap_or_default(), &outcome.volume_name),
             volume_name: outcome.volume_name,
             action,
             keep: (outcome.keep_server != 0).then_some(outcome.keep_server),
@@ -325,7 +325,6 @@ item! {
     "Segment" for ForcedView, |self, _|
     name: self.segment.name();
     "SEGMENT" => self.name(),
-    "VOLUME" => self.volume_name,
     "ACTION" => self.action_cell(),
     "LOSS" => self.loss_cell(),
     "DETAIL" => self.detail,

@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         if args.watch && context.output.format == Format::Table && std::io::stdout().is_terminal() {
             print!("\x1b[H\x1b[2J");
         }
-        show(context, args.view, load)?;
+        show(context, args.view, load).await?;
         if !args.watch {
             return Ok(());
         }
@@ -50,18 +50,22 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
 }
 
-fn show(context: &Context, view: Option<View>, load: rpc::LoadReply) -> Result<(), Failure> {
+async fn show(context: &Context, view: Option<View>, load: rpc::LoadReply) -> Result<(), Failure> {
     let groups = match view {
         None => vec![("program", load.programs), ("volume", load.volumes)],
         Some(View::Programs) => vec![("program", load.programs)],
         Some(View::Instances) => vec![("instance", load.instances)],
         Some(View::Volumes) => vec![("volume", load.volumes)],
         Some(View::Segments) => vec![("segment", load.segments)],
-        Some(View::Servers) => vec![("server", load.servers)],
+        Some(View::Servers) => {
+            let names = context.table_hosts().await;
+            let named = |row: rpc::LoadRow| rpc::LoadRow { name: names.annotate(&row.name), ..row };
+            vec![("server", load.servers.into_iter().map(named).collect())]
+        }
         Some(View::Devices) => {
             let mut devices: Vec<_> = load.devices.into_iter().map(DeviceView::new).collect();
             devices.sort_by(|a, b| b.utilization.total_cmp(&a.utilization));
-            return context.output.list(&devices);
+            return context.list_with_hosts(&devices).await;
         }
         Some(View::RoundTrips) => {
             let trips = load.round_trips.iter().flat_map(|report| {
@@ -71,7 +75,7 @@ fn show(context: &Context, view: Option<View>, load: rpc::LoadReply) -> Result<(
                     seconds: seconds(trip.micros),
                 })
             });
-            return context.output.list(&trips.collect::<Vec<_>>());
+            return context.list_with_hosts(&trips.collect::<Vec<_>>()).await;
         }
     };
     let mut rows = Vec::new();
@@ -194,7 +198,9 @@ impl Item for RowView {
 
     fn name(&self) -> String {
         let name = &self.name;
-        printable(&self.part.as_ref().map_or_else(|| name.clone(), |part| format!("{name}:{part}")))
+        let separator = if self.r#type == "segment" { '#' } else { ':' };
+        let with_part = |part| format!("{name}{separator}{part}");
+        printable(&self.part.as_ref().map_or_else(|| name.clone(), with_part))
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {

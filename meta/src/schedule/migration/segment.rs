@@ -65,11 +65,11 @@ impl Mover<'_> {
                 return Some(format!("{role} {server} {fault}"));
             }
         }
-        let segment = record.segment;
+        let segment = || self.world.state.segment_label(record.segment);
         if !intent.mismatched.is_empty() {
-            Some(format!("verification of segment {segment} failed"))
+            Some(format!("verification of segment {} failed", segment()))
         } else if !record.members.iter().any(|member| intent.trusts(member)) {
-            Some(format!("segment {segment} has no source replica left to verify against"))
+            Some(format!("segment {} has no source replica left to verify against", segment()))
         } else if self.is_cut_off(record, intent.target[0]) {
             Some(format!("a client cannot reach destination {}", intent.target[0]))
         } else if record
@@ -79,7 +79,10 @@ impl Mover<'_> {
         {
             Some(format!("destination {} cannot reach every member", intent.target[0]))
         } else if self.is_exhausted(record, Direction::Forward) {
-            Some(format!("destination replicas of segment {segment} keep leaving the replica set"))
+            Some(format!(
+                "destination replicas of segment {} keep leaving the replica set",
+                segment()
+            ))
         } else {
             let phase = self.row.phase.name();
             let minutes = STALL_LIMIT / 60_000;

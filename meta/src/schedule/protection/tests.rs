@@ -372,7 +372,10 @@ fn base_of_the_next_backup_is_kept_and_a_late_backup_is_reported() {
 fn round_over_several_volumes_records_one_event_for_each_verb() {
     let mut site = Site::new(&["a", "b", "c"]);
     site.set("p", hourly("", 1));
-    site.run_for(2);
+    for _ in 0..2 {
+        site.run_for(1);
+        site.run(Command::Trail(crate::state::trail::Op::EndBursts)).unwrap();
+    }
     let events = site.world.state.events.values().filter(|row| row.kind == EventKind::PolicyRan);
     let details: Vec<_> = events.map(|row| row.detail.as_str()).collect();
     assert_eq!(details, ["created 3 snapshots", "created 3 snapshots", "expired 3 snapshots"]);

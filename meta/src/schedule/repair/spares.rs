@@ -237,6 +237,13 @@ impl<'a> SparePool<'a> {
         let mut fast = self.spares.iter().filter(|spare| !spare.slow).peekable();
         let are_busy = fast.peek().is_some() && fast.all(is_busy);
         self.all_are_busy = picked.is_empty() && are_busy;
+        let is_drain = record.members.len() >= usize::from(record.replicas)
+            && record.members.iter().any(|m| self.world.is_draining(m.server));
+        let reason = if is_drain && self.world.state.has_level_6_trail() {
+            "a replica's server is draining"
+        } else {
+            "member is gone"
+        };
         let add = |server: ServerId| {
             *self.learners.entry(server).or_default() += 1;
             self.incoming.add(record.segment, server);
@@ -246,7 +253,7 @@ impl<'a> SparePool<'a> {
             let part = Part::Writes;
             self.headroom.record(Transfer { segment, part, from: None, to: server });
             self.probation.spare_chosen(record.segment, server, self.world.now);
-            add_learner(record, LearnerSource::Spare(server), "member is gone")
+            add_learner(record, LearnerSource::Spare(server), reason)
         };
         picked.into_iter().map(add).collect()
     }

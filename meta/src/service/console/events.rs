@@ -7,8 +7,8 @@ use tidewater_proto::{ids::VolumeId, rpc};
 use super::page::Page;
 use crate::{
     consensus::{Consensus, Reply},
-    narrative::{self, VolumeNames},
-    service::{health::blocking, wire},
+    narrative::{self, VolumeNames, subject_of},
+    service::health::blocking,
     state::ClusterState,
 };
 
@@ -54,15 +54,7 @@ fn is_about(subject: &str, object: &str) -> bool {
 fn events_about(state: &ClusterState, object: &str) -> Vec<rpc::Event> {
     let names = VolumeNames::new(state);
     let rows = state.events.values().filter(|row| is_about(&readable(state, &row.subject), object));
-    rows.map(|row| wire::event(row, &names)).collect()
-}
-
-/// The subject by which events are searched and sorted.
-fn subject_of(event: &rpc::Event) -> String {
-    match event.subject.split_once('.') {
-        Some((_, index)) if !event.volume.is_empty() => format!("{}#{index}", event.volume),
-        _ => event.subject.clone(),
-    }
+    rows.map(|row| names.event(row)).collect()
 }
 
 fn search(mut events: Vec<rpc::Event>, page: &Page, combine: bool) -> rpc::EventPage {

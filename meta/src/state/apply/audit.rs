@@ -86,7 +86,10 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::ServerRegistered
         | K::ServerCordoned
         | K::ServerUncordoned
+        | K::ServerDown
+        | K::ServerUp
         | K::ServerDrained
+        | K::ServerDrainEnded
         | K::ServerSlow
         | K::ServerWell
         | K::ServerRemoved

@@ -49,6 +49,7 @@ pub(super) fn run(step: &mut Step<'_>, commands: &[Command]) -> Outcome {
 #[cfg(test)]
 mod tests {
     use tidewater_proto::{
+        feature_level::RELEASE_0_4,
         ids::{Epoch, ReplicaId},
         record::{SegmentRecord, SetChange},
     };
@@ -62,7 +63,7 @@ mod tests {
     const SEGMENTS: u32 = 600;
 
     fn placed() -> World {
-        let mut world = World::new(3);
+        let mut world = World::at_level(RELEASE_0_4, 3);
         for index in 0..SEGMENTS {
             world
                 .state

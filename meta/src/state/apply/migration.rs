@@ -314,7 +314,8 @@ fn certify(step: &mut Step<'_>, certificate: &Certificate) -> Outcome {
     step.state.migrations.intents.insert(segment, intent);
     if let Some(server) = mismatch.filter(|_| row.phase.can_roll_back()) {
         let detail = &certificate.detail;
-        row.detail = format!("verification of segment {segment} failed on {server}: {detail}");
+        let label = step.state.segment_label(segment);
+        row.detail = format!("verification of segment {label} failed on {server}: {detail}");
         enter(step, row, Phase::RollingBack, ACTOR);
     } else {
         step.state.migrations.running.insert(segment.volume, row);

@@ -42,6 +42,7 @@ pub(crate) mod snapshot;
 pub(crate) mod standby;
 mod templates;
 pub(crate) mod tiering;
+mod trail;
 mod volumes;
 mod webhooks;
 
@@ -198,5 +199,6 @@ pub(crate) fn apply(state: &mut ClusterState, revision: Revision, proposal: &Pro
         Command::Webhooks(op) => webhooks::apply(step, op),
         Command::Inventory(op) => Ok(inventory::apply(step, op)),
         Command::Settings(op) => settings::apply(step, op),
+        Command::Trail(op) => trail::apply(step, op),
     }
 }

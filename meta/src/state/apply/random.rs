@@ -117,6 +117,17 @@ fn monitoring_command(name: String, kind: u8) -> Command {
     })
 }
 
+fn trail_command(server: ServerId, kind: u8) -> Command {
+    use crate::state::trail::Op;
+    Command::Trail(match kind {
+        0 | 1 => Op::ServerDown { server, is_shutdown: kind == 0 },
+        2 => Op::ServerUp { server },
+        3 => Op::ServerDrained { server },
+        4 => Op::DeviceDrained { server, device: "d".to_owned() },
+        _ => Op::EndBursts,
+    })
+}
+
 fn clients_command(volume: String, id: u64, kind: u8) -> Command {
     use crate::state::clients::{Mark, Op, Stage, Update};
     let client = "192.0.2.7".to_owned();
@@ -299,6 +310,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (id, 1_u64..200, 0_u64..9).prop_map(|(id, at, waited_ms)| Step::Fixed(Command::AgeTrash { id, deletion: Revision(at), waited_ms })),
         2 => (server.clone(), 1_u64..4).prop_map(|(id, run)| Step::Fixed(Command::RegisterServer(register(id, run)))),
         3 => (server.clone(), 0_u8..7).prop_map(|(id, kind)| Step::Fixed(host_command(id, kind))),
+        2 => (server.clone(), 0_u8..6).prop_map(|(id, kind)| Step::Fixed(trail_command(ServerId(id), kind))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
         1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
         1 => name().prop_map(|subject| Step::Fixed(Command::RecordConsoleAction { actor: String::new(), subject, command: "tidewater".into() })),
@@ -622,7 +634,9 @@ proptest! {
             revision += 1;
             log.push(command.clone());
             let before = state.hash();
+            let events: Vec<_> = state.events.values().cloned().collect();
             let rejected = !run(&mut state, revision, command, &mut rows);
+            prop_assert!(state.events.values().take(events.len()).eq(&events), "an event has changed");
             prop_assert!(!rejected || before == state.hash(), "a rejected command changed something");
             let stale = matches!(step, Step::Change { stale: true, .. });
             prop_assert!(rejected || !stale, "a change of a past epoch was applied");

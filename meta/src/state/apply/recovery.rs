@@ -148,7 +148,7 @@ pub(super) fn report_logs(step: &mut Step<'_>, server: ServerId, reports: &[LogR
         } else if let Some((reason, detail)) = compare(&mut record.recovery.absent, report) {
             let detail = format!("{} on {server}{detail}", report.replica);
             let note = Note { actor: "meta", reason, subject: report.segment.to_string(), detail };
-            step.segment_event(EventKind::ReplicaCompared, note);
+            step.segment_event(EventKind::ReplicaCompared, None, note);
         }
         step.put_segment(record);
         applied = Applied::Done;

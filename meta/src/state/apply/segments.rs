@@ -123,7 +123,8 @@ fn note(
     reason: &str,
     detail: String,
 ) {
-    step.segment_event(kind, Note { actor, reason, subject: record.segment.to_string(), detail });
+    let subject = record.segment.to_string();
+    step.segment_event(kind, None, Note { actor, reason, subject, detail });
 }
 
 /// Commits a set change if the record is still at the epoch that the proposer saw (INV-EPOCH).
@@ -149,14 +150,34 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
         record.recovery.returnable = recovery::returnable(step.state, &before, keep);
     }
     record.primary_run = run_of(step.state, record.primary_member().server);
-    let detail = servers_of(&record);
-    note(step, sets::kind(args.change), &record, &args.actor, &args.reason, detail);
+    record_change(step, args, &before, &record);
     step.put_segment(record);
     if matches!(args.change, SetChange::Return { .. }) {
         // The report of a cut names no epoch, so a late one from the survivor would count (INV-RETURN).
         snapshot::abort_cut_of(step, args.segment.volume);
     }
     Ok(Applied::Done)
+}
+
+fn record_change(
+    step: &mut Step<'_>,
+    args: &ChangeSet,
+    before: &SegmentRecord,
+    after: &SegmentRecord,
+) {
+    // A primary that leaves an oversized set has not failed. Its server is draining, and its replacement has joined.
+    let is_planned = matches!(args.change, SetChange::Replace { .. })
+        && before.members.len() > usize::from(before.replicas)
+        && step.state.servers.get(&before.primary_member().server).is_some_and(|row| row.draining);
+    let kind = if is_planned && step.state.has_level_6_trail() {
+        EventKind::PrimaryMoved
+    } else {
+        sets::kind(args.change)
+    };
+    let subject = after.segment.to_string();
+    let note =
+        Note { actor: &args.actor, reason: &args.reason, subject, detail: servers_of(after) };
+    step.segment_event(kind, sets::affected_server(before, args.change), note);
 }
 
 /// Adds a former member or a new replica as a learner. The epoch is unchanged.

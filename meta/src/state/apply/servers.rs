@@ -6,7 +6,7 @@ use tidewater_proto::{
     record::{SegmentRecord, ServerAddress},
 };
 
-use super::{Step, events::Note, recovery, restore};
+use super::{Step, events::Note, recovery, restore, trail};
 use crate::state::{
     ClusterState,
     command::{REPAIR, RegisterServer, UpdateServer},
@@ -63,7 +63,11 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
         Some(run) if run != args.run => {
             let raised = raise_led(step, id);
             let detail = format!("raised the epoch of {raised} segments");
-            let reason = "another run of its process: an epoch is served by one";
+            let reason = if step.state.has_level_6_trail() {
+                "its process started again"
+            } else {
+                "another run of its process: an epoch is served by one"
+            };
             step.event(EventKind::ServerRestarted, Note { reason, ..note(id, detail) });
         }
         Some(_) => {}
@@ -126,6 +130,9 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
     if row.draining && !before.draining {
         step.event(EventKind::ServerDrained, Note::by("operator", server.to_string(), ""));
     }
+    if before.draining && !row.draining {
+        trail::stop_drain(step, server);
+    }
     if row.slow != before.slow {
         let (kind, reason) = if row.slow {
             (EventKind::ServerSlow, "far slower than its peers, as the data path sees it")
@@ -162,6 +169,7 @@ pub(super) fn forget(step: &mut Step<'_>, row: ServerRow) {
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
     step.state.policies.tiering.drains.remove(&server);
+    step.state.monitoring.trail.servers.remove(&server);
     step.state.servers.remove(&server);
     step.event(EventKind::ServerRemoved, Note { actor: "operator", ..note(server, row.store) });
     super::hosts::remember(step, server.to_string(), row.topology.host);

@@ -17,7 +17,7 @@
 //! | force | one replica | none | all others, until it is active | + learners never complete | +1 |
 
 use tidewater_proto::{
-    ids::ReplicaId,
+    ids::{ReplicaId, ServerId},
     record::{FORCED, Member, SALVAGED, SegmentRecord, SetChange},
     recovery::Recovery,
 };
@@ -43,6 +43,22 @@ pub(super) fn kind(change: SetChange) -> EventKind {
         SetChange::Recover { .. } => EventKind::SetRecovering,
         SetChange::Return { .. } => EventKind::SetReturned,
     }
+}
+
+/// The server whose replica leaves, joins or stops being the primary.
+pub(super) fn affected_server(before: &SegmentRecord, change: SetChange) -> Option<ServerId> {
+    let replica = match change {
+        SetChange::Remove { replica }
+        | SetChange::Lost { replica }
+        | SetChange::Damaged { replica }
+        | SetChange::Promote { replica } => replica,
+        SetChange::Handover { .. } | SetChange::Replace { .. } => before.primary,
+        SetChange::Withdraw
+        | SetChange::Force { .. }
+        | SetChange::Recover { .. }
+        | SetChange::Return { .. } => return None,
+    };
+    before.copies().find(|own| own.replica == replica).map(|own| own.server)
 }
 
 /// Returns the record after `change`, with the next epoch. The caller sets the run and revision. If the

@@ -160,5 +160,6 @@ fn drain(step: &mut Step<'_>, id: ServerId, device: &str, draining: bool, actor:
     let detail = format!("{device} {}", if draining { "is draining" } else { "is in service" });
     let note = Note { actor, reason: "operator", subject: id.to_string(), detail };
     step.event(EventKind::DeviceChanged, note);
+    super::trail::reset_device(step, id, device);
     Ok(Applied::Done)
 }

@@ -7,7 +7,7 @@ import { remoteList, textColumn } from "../list.js";
 import { heading, panel, toned } from "../widgets.js";
 
 /** Kinds of events that follow from a fault. */
-const FAULTS = /^(member-(lost|damaged)|primary-replaced|set-(forced|recovering)|server-slow)$/;
+const FAULTS = /^(member-(lost|damaged)|primary-replaced|set-(forced|recovering)|server-(down|slow))$/;
 
 /** @type {(subject: string | undefined, options: { limit?: number, brief?: boolean }) => Content} */
 export const eventList = (subject, options) =>

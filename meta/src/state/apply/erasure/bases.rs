@@ -66,7 +66,7 @@ pub(super) fn apply(step: &mut Step<'_>, segment: SegmentId, change: &Change) ->
     }
     if let Some((kind, reason, detail)) = event {
         let subject = segment.to_string();
-        step.segment_event(kind, Note { actor, reason: &reason, subject, detail });
+        step.segment_event(kind, None, Note { actor, reason: &reason, subject, detail });
     }
     commit(step, record);
     Ok(Applied::Done)
