@@ -235,7 +235,7 @@ fn parse() -> Result<Args, clap::Error> {
 
 fn report(failure: &Failure, format: Format) {
     let text = match &failure.hint {
-        _ if format.is_json() => failure.json().to_string(),
+        _ if format.is_json() || crate::commands::form::is_caller() => failure.json().to_string(),
         Some(hint) => format!("error: {failure}\n  {hint}"),
         None => format!("error: {failure}"),
     };
@@ -255,7 +255,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
         || words
             .windows(2)
             .any(|w| matches!(&*w[0], "-o" | "--output") && w[1].starts_with("json"));
-    if json {
+    if json || crate::commands::form::is_caller() {
         let text = error.render().to_string();
         let message = text.trim_start_matches("error: ").trim_end();
         report(&Failure::new(Code::Usage, message), Format::Json);

@@ -10,7 +10,7 @@ use tidewater_proto::tls::DIR_VARIABLE;
 use crate::failure::{Code, Failure};
 
 /// Default port of a meta node, on this machine.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// Which of the host's certificates a command uses by default.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::{io::IsTerminal, time::Duration};
 use tidewater_client::Cluster;
 
 use crate::{
-    failure::{Code, Failure},
+    failure::{Code, Failure, reason},
     output::Output,
 };
 
@@ -29,6 +29,11 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
+    /// Whether the command line confirms `object`, so that no question will be shown.
+    pub(crate) fn names(&self, object: &str) -> bool {
+        self.confirm.as_deref() == Some(object)
+    }
+
     /// Requires the volume name, either from `--confirm` or typed at a terminal.
     pub(crate) fn confirm(&self, question: &str, volume: &str) -> Result<(), Failure> {
         self.confirm_as(question, "volume", volume)
@@ -78,7 +83,9 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 }
 
 fn declined(question: &str, hint: &str) -> Failure {
-    Failure::new(Code::Other, format!("not confirmed: {question}")).hint(hint)
+    Failure::new(Code::Other, format!("not confirmed: {question}"))
+        .because(reason::NOT_CONFIRMED)
+        .hint(hint)
 }
 
 /// Prompts for one line of input. Returns `None` if stdin is not a terminal.

@@ -16,7 +16,7 @@ pub(super) const UNFINISHED_NOTICE: &str = "interrupted; if `tidewater job list`
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// List unfinished rollbacks, flattens, restores, encodes, thaws, migrations and drains
+    /// List unfinished rollbacks, flattens, restores, encodes, thaws, migrations, drains and rebuilds
     List {
         /// Volume name (default: all jobs)
         volume: Option<String>,

@@ -9,11 +9,13 @@ use axum::{
 };
 use serde_json::{Value, json};
 use tidewater_client::Cluster;
+use tidewater_proto::rpc;
 use tokio::sync::Semaphore;
 
 use super::{
     cache::{Answer, Cache},
-    repositories::{self, Repositories},
+    listings::Listings,
+    repositories::{self, Origin, Repositories},
     views::{Parameters, View},
 };
 use crate::{
@@ -25,18 +27,12 @@ use crate::{
 
 /// Maximum concurrent commands and views, which bounds the load on the meta leader.
 const COMMANDS_MAX: usize = 16;
-/// Maximum concurrent listings of backups. They count separately, because a repository may hang.
-const LISTINGS_MAX: usize = 4;
-/// Maximum tasks that run or await a listing.
-const WAITERS_MAX: usize = 64;
 /// Short, so that the page soon reports an unreachable cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Just below the pages' refresh period, so that one tab sees a new answer each time.
 pub(super) const FAST: Duration = Duration::from_millis(1_900);
 const SLOW: Duration = Duration::from_secs(10);
-/// A listing reads the manifests of a repository, whose provider may charge for each request.
-const LISTING: Duration = Duration::from_mins(1);
 
 /// Each view, its command and the time for which its answer is shared. The request's `name` takes the place of
 /// `NAME`, as one argument.
@@ -72,8 +68,7 @@ pub(super) struct Api {
     context: Context,
     pub(super) cache: Cache,
     pub(super) repositories: Repositories,
-    listings: Arc<Semaphore>,
-    waiters: Arc<Semaphore>,
+    listings: Listings,
     permits: Arc<Semaphore>,
 }
 
@@ -87,8 +82,7 @@ impl Api {
             context: Context { cluster, output, timeout: CLUSTER_TIMEOUT, yes: false },
             cache: Cache::default(),
             repositories,
-            listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
-            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
+            listings: Listings::default(),
             permits: Arc::new(Semaphore::new(COMMANDS_MAX)),
         })
     }
@@ -97,12 +91,14 @@ impl Api {
         &self.context.cluster
     }
 
-    async fn answer(self: &Arc<Self>, name: &str, parameters: &Parameters) -> Answer {
+    async fn answer(&self, name: &str, parameters: &Parameters) -> Answer {
         if name == "repositories" {
-            return self.cache.get(name.to_owned(), FAST, Box::pin(self.repository_list())).await;
+            let fetch = async { document(self.repository_list().await) };
+            return self.cache.get(name.to_owned(), FAST, Box::pin(fetch)).await;
         }
         if name == "backups" {
-            return Arc::clone(self).backups(parameters.clone()).await;
+            let fetch = async { document(self.backups(parameters).await) };
+            return self.cache.get(format!("{name} {parameters:?}"), FAST, Box::pin(fetch)).await;
         }
         if let Some(view) = View::named(name) {
             let key = format!("{view:?} {parameters:?}");
@@ -114,44 +110,34 @@ impl Api {
             return refusal(&Failure::new(Code::NotFound, format!("there is no view {name:?}")));
         };
         let words = self.words(command, parameters.name.as_deref());
-        self.cache.get(format!("{words:?}"), lifetime, Self::command(&self.permits, words)).await
+        self.cache.get(format!("{words:?}"), lifetime, self.command(words)).await
     }
 
-    async fn repository_list(&self) -> Answer {
-        let row = |address: &String| {
+    async fn repository_list(&self) -> Result<Value, Failure> {
+        let row = |(address, origin): (&String, &Origin)| {
             let options: Value = repositories::options(address).into_iter().collect();
-            json!({ "address": address, "options": options })
+            json!({ "address": address, "options": options, "origin": origin })
         };
-        match self.repositories.all(self.cluster()).await {
-            Ok(all) => {
-                let items: Value = all.iter().map(row).collect();
-                (StatusCode::OK, json!({ "items": items }).to_string().into())
-            }
-            Err(failure) => refusal(&failure),
-        }
+        let items: Value = self.repositories.all(self.cluster()).await?.iter().map(row).collect();
+        Ok(json!({ "items": items }))
     }
 
-    /// Lists backups in a separate task. Listing a large repository may outlast the request; a later
-    /// request then gets the result.
-    async fn backups(self: Arc<Self>, parameters: Parameters) -> Answer {
-        let waiter = Arc::clone(&self.waiters).acquire_owned().await.expect("never closed");
-        let listing = tokio::spawn(async move {
-            let _waiter = waiter;
-            let key = format!("backups {:?} {:?}", parameters.repo, parameters.name);
-            self.cache.get(key, LISTING, Box::pin(self.list_backups(&parameters))).await
-        });
-        listing.await.unwrap_or_else(|error| refusal(&anyhow::Error::from(error).into()))
-    }
-
-    async fn list_backups(&self, parameters: &Parameters) -> Answer {
-        if let Err(failure) = self.repositories.check(self.cluster(), &parameters.repo).await {
-            return refusal(&failure);
-        }
-        let mut options = repositories::options(&parameters.repo);
-        options.extend(parameters.name.as_deref().map(|name| ("volume", name)));
+    /// A repository's backups, or only those with a volume's name or id. The id finds the backups from before a rename.
+    async fn backups(&self, parameters: &Parameters) -> Result<Value, Failure> {
+        let Parameters { repo, name, volume_id, .. } = parameters;
+        self.repositories.check(self.cluster(), repo).await?;
+        let summary = self.cluster().get_summary(rpc::Empty {}).await?;
         let mut words = self.words("backup list", None);
-        words.extend(options.iter().map(|(name, value)| format!("--{name}={value}")));
-        Self::command(&self.listings, words).await
+        words.extend(
+            repositories::options(repo).iter().map(|(flag, value)| format!("--{flag}={value}")),
+        );
+        let all = self.listings.get(repo, summary.last_backup_ms, move || query(&words)).await?;
+        let is_wanted = |backup: &&Value| {
+            name.as_ref().is_none_or(|name| backup["volume"] == *name)
+                || (backup["cluster"] == summary.cluster && backup["volumeId"] == *volume_id)
+        };
+        let items: Vec<_> = all.iter().filter(is_wanted).collect();
+        Ok(json!({ "items": items }))
     }
 
     fn words(&self, command: &str, name: Option<&str>) -> Vec<String> {
@@ -161,8 +147,8 @@ impl Api {
         flags.into_iter().chain(words).map(str::to_owned).collect()
     }
 
-    async fn command(permits: &Arc<Semaphore>, words: Vec<String>) -> Answer {
-        let permit = Arc::clone(permits).acquire_owned().await.expect("never closed");
+    async fn command(&self, words: Vec<String>) -> Answer {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
         let ran = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             query(&words)
@@ -175,10 +161,14 @@ impl Api {
 
     async fn view(&self, view: View, parameters: &Parameters) -> Answer {
         let _permit = self.permits.acquire().await.expect("never closed");
-        match view.fetch(&self.context, parameters).await {
-            Ok(document) => (StatusCode::OK, document.to_string().into()),
-            Err(failure) => refusal(&failure),
-        }
+        document(view.fetch(&self.context, parameters).await)
+    }
+}
+
+fn document(fetched: Result<Value, Failure>) -> Answer {
+    match fetched {
+        Ok(document) => (StatusCode::OK, document.to_string().into()),
+        Err(failure) => refusal(&failure),
     }
 }
 

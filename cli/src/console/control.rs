@@ -18,7 +18,7 @@ use super::{
     actions::{self, CommandLine, Runs, Values, targets},
     api::{Api, Refusal, respond},
     logins::Logins,
-    origin,
+    origin, views,
 };
 use crate::failure::{Code, Failure};
 
@@ -73,8 +73,9 @@ async fn log_out(State(control): Shared, headers: HeaderMap) -> Response {
     success(&json!({}))
 }
 
-async fn preview(Path(action): Path<String>, body: Bytes) -> Reply {
-    let line = CommandLine::preview(actions::named(&action)?, &parse(&body)?);
+async fn preview(State(control): Shared, Path(action): Path<String>, body: Bytes) -> Reply {
+    let endpoint = views::endpoint_option(control.api.cluster());
+    let line = CommandLine::preview(actions::named(&action)?, &parse(&body)?, endpoint.as_deref());
     Ok(success(&json!({ "command": line })))
 }
 

@@ -8,6 +8,7 @@ mod cache;
 mod control;
 mod https;
 pub(crate) mod link;
+mod listings;
 mod logins;
 mod origin;
 mod repositories;

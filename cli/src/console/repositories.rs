@@ -1,13 +1,23 @@
 //! The backup repositories among which a browser may choose. A browser can never supply any other path or server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Serialize;
 use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
 use crate::failure::{Code, Failure};
 
 pub(super) const VARIABLE: &str = "TIDEWATER_BACKUP_REPO";
+
+/// Why the console offers a repository.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Origin {
+    FormerPolicy,
+    Policy,
+    Console,
+}
 
 /// The addresses of the repositories that the console was started with.
 pub(super) struct Repositories(BTreeSet<String>);
@@ -21,15 +31,25 @@ impl Repositories {
         Ok(Self(addresses))
     }
 
-    /// Includes the repositories of policies, which only the CLI can introduce.
-    pub(super) async fn all(&self, cluster: &Cluster) -> Result<BTreeSet<String>, Failure> {
-        let policies = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?.policies;
-        let named = policies.into_iter().filter_map(|policy| Some(policy.settings?.repository));
-        Ok(named.filter(|address| !address.is_empty()).chain(self.0.clone()).collect())
+    /// Includes the present and former repositories of policies, which only an admin's CLI can introduce. The locations
+    /// that backup services report are left out, because a program could name a server that must not get credentials.
+    pub(super) async fn all(&self, cluster: &Cluster) -> Result<BTreeMap<String, Origin>, Failure> {
+        let listed = cluster.list_policies(rpc::ListPoliciesRequest::default()).await?;
+        let named =
+            listed.policies.into_iter().filter_map(|policy| Some(policy.settings?.repository));
+        let mut all = BTreeMap::new();
+        all.extend(
+            listed.former_repositories.into_iter().map(|address| (address, Origin::FormerPolicy)),
+        );
+        all.extend(
+            named.filter(|address| !address.is_empty()).map(|address| (address, Origin::Policy)),
+        );
+        all.extend(self.0.iter().map(|address| (address.clone(), Origin::Console)));
+        Ok(all)
     }
 
     pub(super) async fn check(&self, cluster: &Cluster, address: &str) -> Result<(), Failure> {
-        if self.0.contains(address) || self.all(cluster).await?.contains(address) {
+        if self.0.contains(address) || self.all(cluster).await?.contains_key(address) {
             return Ok(());
         }
         Err(Failure::new(Code::Usage, format!("the console may not use repository {address:?}"))

@@ -134,6 +134,9 @@ interface Finding {
 interface Group {
   code: string;
   severity: string;
+  /** Null for a code of a later release. */
+  remedy: string | null;
+  isAboutVolume: boolean;
   total: number;
   findings: Finding[];
   /** One for each volume. The subject is that of its first finding. */
@@ -157,6 +160,8 @@ interface ServerLoad {
 }
 
 interface Summary {
+  cluster: string;
+  pendingDecisions: number;
   timeMs: number;
   groups: Group[];
   healthAgeMs: number;
@@ -195,6 +200,7 @@ interface Limits {
 }
 
 interface Volume {
+  id: number;
   name: string;
   sizeBytes: number;
   segmentBytes: number;
@@ -211,6 +217,12 @@ interface Volume {
   erasure?: { scheme: string | null; state: string; codedBytes: number; savedBytes: number };
 }
 
+interface Restore {
+  doneBytes: number;
+  /** Null if the metadata has lost it. */
+  source: { backup: string | null; location: string; options: Values; dataBytes: number } | null;
+}
+
 interface VolumeRow {
   name: string;
   sizeBytes: number;
@@ -218,7 +230,8 @@ interface VolumeRow {
   encrypted?: boolean;
   programs: string[];
   health?: string | null;
-  code?: string;
+  condition: string;
+  restore: Restore | null;
   usedBytes?: number | null;
   replicasUp?: number | null;
   snapshots?: number | null;
@@ -317,6 +330,7 @@ interface Quota {
 
 interface Job {
   id: string;
+  kind: string;
   subject: string;
   state: string;
   done: number;
@@ -427,11 +441,14 @@ interface Outcome {
   succeeded: boolean;
   command: string;
   stdout: string;
-  stderr: string;
+  notes: string;
+  error?: string;
+  needsConfirmation?: boolean;
 }
 
 interface Policy {
   name: string;
+  revision: number;
   volumes: number;
   missingVolumes: string[];
   nextMs: number;
@@ -441,11 +458,15 @@ interface Policy {
 interface Repository {
   address: string;
   options: Record<string, string>;
+  origin: "console" | "policy" | "former-policy";
 }
 
 interface Backup {
   id: string;
+  cluster: string;
   volume: string;
+  volumeId: number;
+  policy?: string;
   snapshotTime: string;
   dataBytes: number;
   verified: string | null;
@@ -454,13 +475,12 @@ interface Backup {
 }
 
 interface DeletedVolume extends Volume {
-  id: number;
   deleted: string;
   purge: string;
 }
 
 interface Views {
-  actions: List<Action> & { endpoint: string };
+  actions: List<Action> & { endpoint: string | null };
   policies: List<Policy>;
   repositories: List<Repository>;
   backups: List<Backup>;
@@ -494,6 +514,7 @@ interface Views {
 interface Query {
   name?: string;
   repo?: string;
+  volumeId?: number;
   query?: string;
   sort?: string;
   descending?: boolean;

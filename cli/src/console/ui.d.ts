@@ -40,12 +40,21 @@ interface ListOptions<T> {
 interface Preset {
   /** Values that the user cannot change. */
   fixed?: Values;
+  /** The revision from which `current` comes. The action is refused if the object has changed since. */
+  ids?: Values;
   /** The settings of the object that is edited. */
   current?: Values;
   suggested?: Values;
   choices?: Record<string, string[]>;
   /** The page to open after a success, and the field that names its object. */
   next?: { page: string; field?: string };
+}
+
+/** One finding, or all those of one code and volume. */
+interface Problem extends Finding {
+  label: string;
+  count: number;
+  group: Group;
 }
 
 interface Series {

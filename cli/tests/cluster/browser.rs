@@ -15,6 +15,7 @@ const LIMIT: Duration = Duration::from_mins(2);
 /// More than any page has controls.
 const TABS_MAX: usize = 200;
 
+pub(crate) const BACKSPACE: &str = "\u{e003}";
 pub(crate) const TAB: &str = "\u{e004}";
 pub(crate) const ENTER: &str = "\u{e007}";
 pub(crate) const ESCAPE: &str = "\u{e00c}";

@@ -2,6 +2,7 @@
 
 mod actions;
 mod decisions;
+mod figures;
 pub(crate) mod logins;
 
 use std::{
@@ -34,7 +35,10 @@ pub(crate) const SECTION: &str = "Starting the console";
 pub(crate) const LOGIN_SECTION: &str = "Logging in";
 
 fn cluster(chunkservers: usize) -> (Cluster, Shell) {
-    let spec = ClusterSpec { chunkservers, ..four_servers(16 << 20) };
+    cluster_of(ClusterSpec { chunkservers, ..four_servers(16 << 20) })
+}
+
+fn cluster_of(spec: ClusterSpec) -> (Cluster, Shell) {
     let cluster = Cluster::start(spec).expect("the cluster starts");
     let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
@@ -119,6 +123,14 @@ impl Session {
         Self { server: Some(console(shell, port, "")), browser: Browser::start(), port }
     }
 
+    /// Like [`Self::start`], for a cluster without TLS.
+    fn start_in_plaintext(shell: &mut Shell) -> Self {
+        let port = shell.port();
+        let server = shell.start(&format!("tidewater console run --listen 127.0.0.1:{port}"));
+        await_listener(port);
+        Self { server: Some(server), browser: Browser::start(), port }
+    }
+
     fn visit(&self, page: &str, wanted: &[&str]) {
         self.browser.open(&format!("http://127.0.0.1:{}/#{page}", self.port));
         self.browser.await_text("main[aria-busy=false]", wanted);
@@ -151,6 +163,14 @@ impl Session {
         })
         .unwrap_or_else(|error| panic!("{error}"));
     }
+}
+
+/// An expression that is true if the selector matches elements, and all of them are in view without scrolling sideways.
+fn fits(selector: &str) -> String {
+    format!(
+        "(all => all.length > 0 && all.every(one => one.getBoundingClientRect().right \
+             <= one.closest('section').getBoundingClientRect().right))([...document.querySelectorAll('{selector}')])"
+    )
 }
 
 /// Runs a `tidewater` command with a timeout that suits a busy machine.
@@ -204,6 +224,8 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     browser.follow(VOLUME);
     session.await_load(&mut write);
     session.await_panel("Replicas", &["s1 (h", "s2 (h", "s3 (h", "in sync"]);
+    let endpoint = format!("--endpoint {} -- ", cluster.endpoints().join(","));
+    assert!(session.command("Take a snapshot").contains(&endpoint));
     for label in ["Take a snapshot", "Schedule snapshots", "Set an SLO"] {
         run(&shell, &session.command(label));
     }
@@ -243,7 +265,11 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     browser.await_text("#banner", &["Warning", "1 of 3 servers down", "2 volumes with warnings"]);
     browser.screenshot("degraded");
     browser.follow("Show problems →");
-    session.await_panel("Problems", &["NODE_DOWN", "SEGMENT_DEGRADED", "tidewater node show s3"]);
+    let next_steps = ["the cluster rebuilds the server's replicas", "systemctl restart"];
+    session.await_panel("Problems", &["NODE_DOWN", "SEGMENT_DEGRADED"]);
+    session.await_panel("Problems", &next_steps);
+    session.visit("volumes?volumes.search=degraded", &[VOLUME]);
+    session.visit("jobs", &["rebuild", "0 of 1 replicas", "waiting for a server"]);
     session.visit("servers/s3", &["down", "NODE_DOWN"]);
     browser.await_text("[aria-label=IOPS] strong", &["–"]);
     session.visit("overview", &["2 of 3 up", "2 with problems"]);
@@ -251,10 +277,11 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     fs::write(cluster.directory().join("pg.toml"), program).expect("written");
     run(&shell, "tidewater program apply pg.toml");
     session.await_panel("Standbys", &["pg", "none ready"]);
-    browser.await_text("#banner", &["Error", "PROGRAM_UNAVAILABLE"]);
+    browser.await_text("#banner", &["Error", "pg: ", "(PROGRAM_UNAVAILABLE)", "more problems"]);
     browser.resize(500, 900);
     browser.await_true("innerWidth <= 500 && document.documentElement.scrollWidth <= innerWidth");
     browser.screenshot("narrow");
+    browser.await_true(&fits("[aria-label=Problems] td.remedy"));
 
     cluster.kill(Daemon::Meta(0)).expect("killed");
     browser.await_text("#banner", &["Disconnected", "Health is unknown"]);
@@ -332,6 +359,16 @@ pub(crate) fn check_planner_pages(shell: &mut Shell, decision: u64) {
     browser.screenshot("decision");
     browser.follow("shop");
     session.await_panel("Locality", &["Local reads"]);
+}
+
+/// Checks that each page of a cluster without TLS shows its texts.
+pub(crate) fn check_pages(shell: &mut Shell, pages: &[(&str, &[&str])]) {
+    if have(&["chromium", "chromedriver"]) {
+        let session = Session::start_in_plaintext(shell);
+        for (page, wanted) in pages {
+            session.visit(page, wanted);
+        }
+    }
 }
 
 /// Checks that the list of volumes, and the page of `volume`, show `lag`.

@@ -6,6 +6,7 @@ use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 
 use crate::{
+    console::check_pages,
     health::await_finding,
     shell::Shell,
     telemetry::{await_output, ok, small},
@@ -62,6 +63,9 @@ fn a_failing_disk_is_named_with_its_drain_command_and_stays_named_while_its_serv
     assert!(finding.contains("`tidewater node drain s1`"), "{finding}");
     let disk = &ok(&cluster, "node show s1")["devices"][0]["disks"][0];
     assert_eq!((&disk["health"], &disk["wearPercent"]), (&json!("failing"), &json!(93)));
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    let details = ["\tACME 9000\t", "\tfailing\t", "\t93 %\t", "nothing is drained automatically"];
+    check_pages(&mut shell, &[("servers", &["failing"]), ("servers/s1", &details)]);
 
     // The leader records the disk within a second or two.
     let database = directory.join(format!("{}/db", cluster.await_leader().expect("a leader")));

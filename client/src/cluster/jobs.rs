@@ -17,7 +17,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 super::service_calls! {
     jobs_client::JobsClient:
-    /// Lists the unfinished rollbacks, flattens, restores, encodes, thaws, migrations and drains.
+    /// Lists the unfinished rollbacks, flattens, restores, encodes, thaws, migrations, drains and rebuilds.
     list_jobs(ListJobsRequest) -> ListJobsReply;
 }
 

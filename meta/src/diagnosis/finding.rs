@@ -38,6 +38,11 @@ impl Subject {
 }
 
 impl Finding {
+    /// Whether the subject is a volume, or one of its segments or snapshots.
+    pub fn is_about_volume(self) -> bool {
+        self.subject().names_volume()
+    }
+
     /// Whether a subject such as `s1` is an id, and not the name of a volume or another object.
     pub fn is_about_processes(self) -> bool {
         matches!(
@@ -140,52 +145,60 @@ findings! {
         severity: Warning,
         subject: Repository,
         source: Check(|state, _| checks::backups::damaged(state)),
-        remedy: "Create a new backup. Then restore the objects that `tidewater backup verify` lists from a copy of the \
-                 repository, or remove the damaged backups with `tidewater backup prune --backup ID`.",
+        remedy: "The cluster could not repair these backups by itself. Create a new backup. Then restore the objects \
+                 that `tidewater backup verify` lists from a copy of the repository, or remove the damaged backups \
+                 with `tidewater backup prune --backup ID`.",
     }
     /// A volume's expected backup is more than half an interval late in any of its repositories.
     BackupOverdue = "BACKUP_OVERDUE" {
         severity: Warning,
         subject: Volume,
         source: Check(|state, observed| checks::backups::overdue(state, observed.wall_ms)),
-        remedy: "Read the log of the backup schedule. If the volume needs no more backups, run `tidewater backup \
-                 expect VOLUME --clear`; if the repository is retired, `tidewater backup forget`.",
+        remedy: "A running backup schedule retries by itself, and the finding ends with the next successful backup. \
+                 Remove the cause that the message quotes. If the message quotes none, check that the schedule is \
+                 running, and read its log. If the volume needs no more backups, run `tidewater backup expect VOLUME \
+                 --clear`. If the repository is no longer used, run `tidewater backup forget --repo LOCATION`.",
     }
     /// Erasure-coded data lacks a fragment.
     BaseDegraded = "BASE_DEGRADED" {
         severity: Warning,
         subject: VolumeData,
         source: Scan,
-        remedy: "Proceed as for `SEGMENT_DEGRADED`.",
+        remedy: "Reads continue from the other fragments. The cluster rebuilds the missing fragment by itself, on a \
+                 host that has no fragment of that data. Start the missing server, or add a host if there is no such \
+                 spare.",
     }
     /// Erasure-coded data has too few fragments to be read.
     BaseUnreadable = "BASE_UNREADABLE" {
         severity: Error,
         subject: VolumeData,
         source: Scan,
-        remedy: "Start the servers that hold the fragments. If they are lost, restore or discard the data.",
+        remedy: "Reads of this data wait until enough fragments are available again. Start the servers that hold the \
+                 fragments. If those servers are lost, restore or discard the data.",
     }
     /// A volume is written both here and at the other site.
     BothSitesWritable = "BOTH_SITES_WRITABLE" {
         severity: Warning,
         subject: Volume,
         source: Check(checks::standbys::both_writable),
-        remedy: "Stop the application at one site, and demote that site.",
+        remedy: "The two volumes keep diverging, because neither site applies the other's backups. Stop the \
+                 application at one site, and demote that site.",
     }
     /// A gateway or client on a host with attachments stopped reporting when its certificate expired.
     CertExpired = "CERT_EXPIRED" {
         severity: Warning,
         subject: Process,
         source: LeaderTask,
-        remedy: "Issue it again, and I/O continues. Do not detach the volumes, which would lose their unsynced \
-                 writes.",
+        remedy: "The process cannot reach the cluster until it has a valid certificate. Issue the certificate again, \
+                 and I/O continues by itself. Do not detach the volumes, which would lose their unsynced writes.",
     }
     /// A certificate or one of its CAs expires soon.
     CertExpiring = "CERT_EXPIRING" {
         severity: Warning,
         subject: Certificate,
         source: Check(checks::credentials::expiring),
-        remedy: "Issue it again into the same directory; no restart is needed. On Kubernetes, check the CronJob \
+        remedy: "When the certificate expires, the cluster refuses its holder. Issue the certificate again into the \
+                 same directory; the process reloads it without a restart. On Kubernetes, check the CronJob \
                  `tidewater-certificates`.",
     }
     /// A process cannot use the new files in its TLS directory.
@@ -193,8 +206,8 @@ findings! {
         severity: Warning,
         subject: Process,
         source: Check(checks::credentials::reload_failed),
-        remedy: "Correct the files or their permissions before the process restarts. Until then it uses the previous \
-                 ones.",
+        remedy: "The process keeps using its previous certificate. Correct the new files or their permissions before \
+                 the process restarts.",
     }
     /// A process cannot renew a certificate that is due.
     CertRenewalFailed = "CERT_RENEWAL_FAILED" {
@@ -208,109 +221,124 @@ findings! {
         severity: Warning,
         subject: Host,
         source: LeaderTask,
-        remedy: "Restart the gateways, mounts and programs on the host with the current release.",
+        remedy: "The client does not upgrade itself. Restart the gateways, mounts and programs on the host with the \
+                 current release.",
     }
     /// A host's clock is more than five minutes from that of most hosts, or shows an impossible date.
     ClockWrong = "CLOCK_WRONG" {
         severity: Warning,
         subject: Host,
         source: Check(checks::clocks::wrong),
-        remedy: "Correct the clock, and run NTP on every host. Nothing needs to be restarted.",
+        remedy: "I/O continues, unless the host finds a certificate out of date. Correct the clock, and run NTP on \
+                 every host. Nothing needs to be restarted.",
     }
     /// After a metadata restore, no chunkserver has a clone's parent snapshot.
     CloneParentLost = "CLONE_PARENT_LOST" {
         severity: Error,
         subject: Volume,
         source: Check(|state, _| checks::snapshots::lost_parents(state)),
-        remedy: "Repeat the metadata rebuild with the directories that hold the parent, or restore the clone from a \
-                 backup.",
+        remedy: "The clone cannot read the data that it inherits. Repeat the metadata rebuild with the directories \
+                 that hold the parent, or restore the clone from a backup.",
     }
     /// The cluster will be full within 14 days.
     ClusterFilling = "CLUSTER_FILLING" {
         severity: Warning,
         subject: Cluster,
         source: NodeTask,
-        remedy: "Make room before the time to full in `tidewater predict space` has passed.",
+        remedy: "Once the cluster is full, writes that need new space fail. Delete data or add capacity before the \
+                 time to full in `tidewater predict space` has passed.",
     }
     /// A metadata restore is waiting for chunkservers.
     ClusterRestoring = "CLUSTER_RESTORING" {
         severity: Error,
         subject: Cluster,
         source: Scan,
-        remedy: "Start the remaining chunkservers, or finish the restore without them.",
+        remedy: "The restore finishes by itself once every chunkserver has reported. Start the remaining \
+                 chunkservers, or finish the restore without them.",
     }
     /// A meta node or a chunkserver has been unable to run for two thirds of the time, for more than 10 s.
     CpuStarved = "CPU_STARVED" {
         severity: Warning,
         subject: Process,
         source: Check(checks::cpu::starved),
-        remedy: "Raise the process's CPU limit, or take other load off its host.",
+        remedy: "The process keeps working slowly, and blames no other server for its timeouts. Raise the process's \
+                 CPU limit, or take other load off its host.",
     }
     /// A read or the scrub found corrupt blocks that no replica could repair.
     DataUnreadable = "DATA_UNREADABLE" {
         severity: Error,
         subject: VolumeData,
         source: Scan,
-        remedy: "Overwrite or discard the blocks, and delete the snapshots that hold them; or restore a backup.",
+        remedy: "Reads of these blocks fail until the blocks are replaced. Overwrite or discard the blocks, and \
+                 delete the snapshots that hold them. Alternatively, restore a backup.",
     }
     /// The server's other devices have no room for the chunks of a draining device.
     DeviceDrainBlocked = "DEVICE_DRAIN_BLOCKED" {
         severity: Warning,
         subject: Chunkserver,
         source: Check(checks::tiering::blocked_drains),
-        remedy: "Free space on the server's other devices, add a device, or cancel the job.",
+        remedy: "The drain continues by itself once there is room. Free space on the server's other devices, add a \
+                 device, or cancel the job.",
     }
     /// A device failed a write or sync, or was sick for `repair-delay`, and is out of service until it works again.
     DeviceFailed = "DEVICE_FAILED" {
         severity: Warning,
         subject: Disk,
         source: Scan,
-        remedy: "Wait until this is the only finding, then replace the disk. If only its file system has turned \
-                 read-only, as ext4 often does, stop the server, run `fsck`, mount it again and restart.",
+        remedy: "I/O continues on the other replicas, and the cluster rebuilds the device's replicas by itself. A \
+                 device that works again returns to service. Otherwise wait until this is the only finding, which \
+                 means that the rebuild has finished, and then replace the disk that the message names. If the disk \
+                 is sound and only its file system has turned read-only, as ext4 often does, stop the server, run \
+                 `fsck`, mount the file system again and start the server.",
     }
     /// A disk has failed its self-assessment, reports a critical warning, or has a growing count of uncorrectable errors.
     DeviceFailing = "DEVICE_FAILING" {
         severity: Warning,
         subject: Disk,
         source: Check(checks::disks::failing),
-        remedy: "Run the drain command in the message, then replace the disk. Drain one disk at a time, because disks of \
-                 one batch wear out together.",
+        remedy: "The disk stays in service, and nothing is drained automatically. Run the drain command in the \
+                 message, then replace the disk. Drain one disk at a time, because disks of one batch wear out \
+                 together.",
     }
     /// A device, the journal or the catalog hangs or keeps failing, so its work moves away.
     DeviceSick = "DEVICE_SICK" {
         severity: Warning,
         subject: Disk,
         source: Check(checks::servers::sick_devices),
-        remedy: "Replace the disk if the fault lasts.",
+        remedy: "I/O continues on other replicas, and the disk's replicas catch up by themselves when it responds \
+                 again. Read the kernel log of its host, and replace the disk if the fault lasts.",
     }
     /// A copy of a chunkserver's directory tried to register in the last 10 minutes.
     DirectoryRefused = "DIRECTORY_REFUSED" {
         severity: Warning,
         subject: Chunkserver,
         source: Check(|_, observed| observed.refused_directories.clone()),
-        remedy: "Use the latest directory, or start as a new server with empty directories.",
+        remedy: "The refused server has exited, and the finding ends 10 minutes after its last attempt. Start the \
+                 server from its latest directory, or as a new server with empty directories.",
     }
     /// No server can take the replicas or fragments of a draining server.
     DrainBlocked = "DRAIN_BLOCKED" {
         severity: Warning,
         subject: Chunkserver,
         source: LeaderTask,
-        remedy: "Free space, or add a chunkserver on another host. `tidewater node uncordon SERVER` cancels the \
-                 drain.",
+        remedy: "The drain continues by itself once a server can take the data. Free space, or add a chunkserver on \
+                 another host. `tidewater node uncordon SERVER` cancels the drain.",
     }
     /// The cluster lacks the hosts or the space for a volume's erasure scheme.
     ErasurePolicyUnmet = "ERASURE_POLICY_UNMET" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Add hosts or space, or choose a narrower scheme.",
+        remedy: "Data that is not yet coded stays replicated until the scheme fits. Add hosts or space, or choose a \
+                 narrower scheme.",
     }
     /// A volume's replicas tolerate fewer losses than its erasure scheme.
     ErasureUnderprotected = "ERASURE_UNDERPROTECTED" {
         severity: Warning,
         subject: VolumeData,
         source: LeaderTask,
-        remedy: "A K+M scheme needs M+1 replicas. Run `tidewater volume set VOLUME --replicas N`, or lower M.",
+        remedy: "The cluster does not add replicas by itself, and a K+M scheme needs M+1 of them. Run `tidewater \
+                 volume set VOLUME --replicas N`, or lower M.",
     }
     /// The loss of the named region, zone or rack would block I/O or lose data, and the cluster allows a better spread.
     FailureDomainShared = "FAILURE_DOMAIN_SHARED" {
@@ -349,7 +377,8 @@ findings! {
         severity: Warning,
         subject: MetaNode,
         source: NodeTask,
-        remedy: "Proceed as for `HISTORY_UNREACHABLE`.",
+        remedy: "The leader keeps trying to read the history. Check the history database and the meta nodes' \
+                 `history-url`.",
     }
     /// The external history database is down or refuses samples.
     HistoryUnreachable = "HISTORY_UNREACHABLE" {
@@ -371,22 +400,24 @@ findings! {
         severity: Warning,
         subject: Host,
         source: Check(|state, _| checks::hosts::out_of_service(state)),
-        remedy: "End the maintenance when the work is done. Repeat or cancel an interrupted removal.",
+        remedy: "The host gets no new data meanwhile, and does not return to service by itself. End the maintenance \
+                 when the work is done. Repeat or cancel an interrupted removal.",
     }
     /// A host that runs `iscsi run` cannot serve a target.
     IscsiHostFailing = "ISCSI_HOST_FAILING" {
         severity: Warning,
         subject: Program,
         source: LeaderTask,
-        remedy: "Give the host the key or the grant that the message names.",
+        remedy: "The target cannot fail over to this host meanwhile. Give the host the key or the grant that the \
+                 message names.",
     }
     /// An iSCSI initiator is refused, because its cache may predate a rollback or another writer.
     IscsiInitiatorStale = "ISCSI_INITIATOR_STALE" {
         severity: Warning,
         subject: Program,
         source: LeaderTask,
-        remedy: "Restart the initiator's host, or remove the disk there. Then run \
-                 `tidewater iscsi allow TARGET INITIATOR --restarted`.",
+        remedy: "The initiator stays refused until you confirm that its cache is gone. Restart the initiator's host, \
+                 or remove the disk there. Then run `tidewater iscsi allow TARGET INITIATOR --restarted`.",
     }
     /// A voter lacks the issuing key. If all do, no certificate is renewed.
     IssuerKeyMissing = "ISSUER_KEY_MISSING" {
@@ -400,76 +431,85 @@ findings! {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Remove the cause under `DETAIL` in `tidewater job list`; the job keeps trying. Or cancel it.",
+        remedy: "The job keeps trying. Remove the cause that the message names, or cancel the job.",
     }
     /// A process's cgroup or machine is nearly out of memory.
     MemoryLow = "MEMORY_LOW" {
         severity: Warning,
         subject: Process,
         source: Check(checks::resources::low_memory),
-        remedy: "Add memory, raise the cgroup's limit, or lower a chunkserver's `memory`.",
+        remedy: "The kernel may kill the process when the memory runs out. Add memory, raise the cgroup's limit, or \
+                 lower a chunkserver's `memory`.",
     }
     /// A meta node's disk has not completed an operation in 5 s, or a snapshot in 60 s.
     MetaDiskHung = "META_DISK_HUNG" {
         severity: Warning,
         subject: MetaNode,
         source: Check(checks::meta_nodes::hung_disks),
-        remedy: "Repair the disk, or replace the meta node.",
+        remedy: "If a majority of the meta nodes have responsive disks, they continue without this node until its \
+                 disk answers. Repair the disk, or replace the meta node.",
     }
     /// Every sync of a meta node's disk has taken at least 400 ms for 15 s.
     MetaDiskSlow = "META_DISK_SLOW" {
         severity: Warning,
         subject: MetaNode,
         source: Check(checks::meta_nodes::slow_disks),
-        remedy: "Move other load off the disk, or replace the meta node with one on flash.",
+        remedy: "The cluster keeps working, but changes, failovers and elections take longer. Move other load off the \
+                 disk, or replace the meta node with one on flash.",
     }
     /// The leader cannot reach a meta node.
     MetaNodeDown = "META_NODE_DOWN" {
         severity: Warning,
         subject: MetaNode,
         source: Check(checks::meta_nodes::down),
-        remedy: "Restart the node. If its database is corrupt or lost, replace it under a new id, since it may have \
-                 forgotten a vote.",
+        remedy: "The cluster continues while a majority of the meta nodes is up, and the node catches up by itself \
+                 when it returns. Restart the node. If its database is corrupt or lost, replace the node under a new \
+                 id, since it may have forgotten a vote.",
     }
     /// A meta node started from an older or empty directory.
     MetaNodeStale = "META_NODE_STALE" {
         severity: Warning,
         subject: MetaNode,
         source: NodeTask,
-        remedy: "Mount the right disk, or replace the node.",
+        remedy: "The node has exited, and refuses to start from that directory. Mount the right disk, or replace the \
+                 node.",
     }
     /// No meta leader answers.
     MetaNoLeader = "META_NO_LEADER" {
         severity: Error,
         subject: Cluster,
         source: Cli,
-        remedy: "On a new cluster, run `cluster init`. Otherwise start a majority of the meta nodes, and check the \
-                 network between them. If they have moved, set their addresses. If most are lost, restore the \
-                 metadata.",
+        remedy: "Open volumes keep serving I/O while none of their replicas fails, and the meta nodes elect a leader \
+                 by themselves once a majority can reach each other. On a new cluster, run `cluster init`. Otherwise \
+                 start a majority of the meta nodes, and check the network between them. If they have moved, set \
+                 their addresses. If most are lost, restore the metadata.",
     }
     /// Meta nodes have different metadata at the same log index, because of corruption or a bug.
     MetaStateDiverged = "META_STATE_DIVERGED" {
         severity: Warning,
         subject: MetaNode,
         source: Check(checks::meta_nodes::diverged),
-        remedy: "Replace the node, and keep its directory for a bug report. If the leader is named, first run \
-                 `cluster transfer-leader` to a node of the majority, because a new node may copy the leader's state. \
-                 Without a majority, start the nodes that are down, or choose a leader and replace the nodes that \
-                 differ from it.",
+        remedy: "The cluster does not repair the difference by itself. Replace the meta node that the finding names, \
+                 and keep its directory for a bug report. If that node is the leader, first run `tidewater cluster \
+                 transfer-leader` to a node that agrees with the majority, because a new node may copy the leader's \
+                 state. If no state has a majority, start the meta nodes that are down. If there is still no \
+                 majority, choose one node as the leader, and replace the nodes that differ from it.",
     }
     /// The predictor's fast loop failed and restarted in the last hour.
     MonitorFailed = "MONITOR_FAILED" {
         severity: Warning,
         subject: MetaNode,
         source: NodeTask,
-        remedy: "Proceed as for `PLANNER_FAILED`.",
+        remedy: "The loop has restarted by itself, and the finding ends an hour after the last failure. Report the \
+                 failure as a bug, with the meta leader's log.",
     }
     /// The I/O of a mount or block device fails, because its attachment has ended.
     MountLost = "MOUNT_LOST" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Check `tidewater attach list` for a new holder, then unmount and mount again.",
+        remedy: "The mount does not recover by itself. Check `tidewater attach list` for a new holder, then unmount \
+                 and mount again.",
     }
     /// A block device or its file system has not grown with its volume.
     MountNotGrown = "MOUNT_NOT_GROWN" {
@@ -492,46 +532,53 @@ findings! {
         severity: Warning,
         subject: Chunkserver,
         source: Scan,
-        remedy: "Restart the chunkserver, or if it is running, check its path to the meta nodes. If it is gone for \
-                 good, remove its host.",
+        remedy: "I/O continues on the other replicas. After `repair-delay` (30 s), the cluster rebuilds the server's \
+                 replicas on other hosts that have room; a server that returns sooner only catches up. Restart the \
+                 chunkserver on its host. If it is running, check its network path to the meta nodes. If it is gone \
+                 for good, remove its host.",
     }
     /// A chunkserver will be full within 7 days, much sooner than its peers, and none of its replicas can move.
     NodeFilling = "NODE_FILLING" {
         severity: Warning,
         subject: Chunkserver,
         source: LeaderTask,
-        remedy: "Add a chunkserver to its tier, or move a volume.",
+        remedy: "The cluster would move replicas off the server by itself, but has found none that can move. Add a \
+                 chunkserver to the server's tier, or move a volume.",
     }
     /// A chunkserver is out of space for new data.
     NodeFull = "NODE_FULL" {
         severity: Error,
         subject: Chunkserver,
         source: Scan,
-        remedy: "Make room, then repeat the writes that failed. The next `volume unmount` still reports them, with \
-                 exit code 1.",
+        remedy: "Reads continue, but writes that need new space on this server fail. Make room, then repeat the \
+                 writes that failed. The next `volume unmount` still reports them, with exit code 1.",
     }
     /// A chunkserver is up, but has failed three times in a row to rejoin a replica set.
     NodeNotRejoining = "NODE_NOT_REJOINING" {
         severity: Warning,
         subject: Chunkserver,
         source: Check(|state, observed| checks::servers::not_rejoining(state, &observed.servers)),
-        remedy: "Check the server's disks and its log.",
+        remedy: "The replica set continues without the server, which keeps trying to rejoin. Check the server's \
+                 disks, its log, and its link to the server that the message names.",
     }
     /// A chunkserver with client load has had a device or its shard threads saturated for 30 s.
     NodeSaturated = "NODE_SATURATED" {
         severity: Warning,
         subject: Chunkserver,
         source: NodeTask,
-        remedy: "Check that the planner's mode lets it act, and that no decision awaits approval. If all servers are \
-                 busy, limit other volumes or add servers.",
+        remedy: "If the planner's mode lets it act, the planner moves load to other servers by itself. Check the \
+                 mode, and approve any decision that is waiting. If all servers are busy, limit other volumes or add \
+                 servers.",
     }
     /// A chunkserver is much slower than its peers.
     NodeSlow = "NODE_SLOW" {
         severity: Warning,
         subject: Chunkserver,
         source: Scan,
-        remedy: "Check the server's disks and network. Its work has moved away, and returns once it has been fast for \
-                 `slow-hold`.",
+        remedy: "The cluster moves the server's primaries away by itself, and stops waiting for its replicas where \
+                 the others suffice. If the server stays slow for `repair-delay`, spares replace those replicas. Look \
+                 for a failing disk, a busy CPU or a bad link on its host. The server gets work again once it has \
+                 been fast for the time that the meta nodes' `slow-hold` sets.",
     }
     /// A client of the volume cannot reach a chunkserver that is up.
     NodeUnreachable = "NODE_UNREACHABLE" {
@@ -546,30 +593,33 @@ findings! {
         severity: Warning,
         subject: Chunkserver,
         source: Check(|_, observed| checks::servers::unstable(observed)),
-        remedy: "Find the cause in its log and the kernel's, and check its link to the meta nodes. The finding ends \
-                 by itself once the server stays up.",
+        remedy: "The cluster rebuilds the server's replicas on spares, and the finding ends by itself once the server \
+                 stays up. Find the cause in the server's log and the kernel's, and check its link to the meta nodes.",
     }
     /// A process is near its limit on open files.
     OpenFilesLow = "OPEN_FILES_LOW" {
         severity: Warning,
         subject: Process,
         source: Check(checks::resources::low_open_files),
-        remedy: "Raise `LimitNOFILE` or `ulimit -n`, and restart the process.",
+        remedy: "At the limit, the process cannot accept new connections. Raise `LimitNOFILE` or `ulimit -n`, and \
+                 restart the process.",
     }
     /// The predictor's planning loop failed and restarted in the last hour.
     PlannerFailed = "PLANNER_FAILED" {
         severity: Warning,
         subject: MetaNode,
         source: NodeTask,
-        remedy: "Report the failure as a bug, with the meta leader's log.",
+        remedy: "The loop has restarted by itself, and the finding ends an hour after the last failure. Report the \
+                 failure as a bug, with the meta leader's log.",
     }
     /// A policy's snapshot has waited for its backup for half an interval.
     PolicyBackupOverdue = "POLICY_BACKUP_OVERDUE" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Remove the cause that the message quotes. If it quotes none, check that the backup service of the \
-                 policy's repository is running.",
+        remedy: "A running backup service retries by itself. Remove the cause that the message quotes. If the message \
+                 quotes none, the service is probably not running. To start it, run `tidewater policy set NAME --repo \
+                 LOCATION` as root on the host that will run the backups.",
     }
     /// A policy took no snapshot between two of its scheduled times.
     PolicyMissed = "POLICY_MISSED" {
@@ -583,43 +633,48 @@ findings! {
         severity: Warning,
         subject: Cluster,
         source: LeaderTask,
-        remedy: "Create the volume, or correct the name with `tidewater policy add` and `tidewater policy remove`.",
+        remedy: "The policy covers the volume as soon as it exists. Create the volume, or correct the name with \
+                 `tidewater policy add` and `tidewater policy remove`.",
     }
     /// A program is serving, but no standby could take over.
     ProgramNoStandby = "PROGRAM_NO_STANDBY" {
         severity: Warning,
         subject: Program,
         source: LeaderTask,
-        remedy: "Run an agent on another host that can reach the storage.",
+        remedy: "The program keeps serving, but cannot fail over. Run an agent on another host that can reach the \
+                 storage.",
     }
     /// Automatic failover of a running program is paused.
     ProgramPaused = "PROGRAM_PAUSED" {
         severity: Warning,
         subject: Program,
         source: LeaderTask,
-        remedy: "Run `tidewater program resume NAME`.",
+        remedy: "The program keeps running, but does not fail over until you run `tidewater program resume NAME`.",
     }
     /// A supervised program has failed, or is down and cannot be failed over.
     ProgramUnavailable = "PROGRAM_UNAVAILABLE" {
         severity: Error,
         subject: Program,
         source: LeaderTask,
-        remedy: "Read its agents' logs, and start those that are down; `tidewater program install NAME` adds one. \
-                 If the program is `failed`, remove the cause and run `tidewater program start NAME`.",
+        remedy: "Unless the program is `failed`, it starts by itself once an agent can run it. Read its agents' logs, \
+                 and start the agents that are down; `tidewater program install NAME` adds one. If the program is \
+                 `failed`, remove the cause and run `tidewater program start NAME`.",
     }
     /// Several hosts have no rack, although others in their zone have one.
     RackLabelsMissing = "RACK_LABELS_MISSING" {
         severity: Warning,
         subject: Cluster,
         source: Check(|state, _| checks::hosts::missing_racks(state)),
-        remedy: "Set `rack` on every chunkserver or on none, and restart those that changed.",
+        remedy: "Placement treats all the hosts without a label as one rack. Set `rack` on every chunkserver or on \
+                 none, and restart those that changed.",
     }
     /// No server can take the missing replicas of degraded segments and still keep room for writes.
     RepairBlocked = "REPAIR_BLOCKED" {
         severity: Warning,
         subject: Cluster,
         source: Scan,
-        remedy: "Make room, or add a chunkserver on another host.",
+        remedy: "The rebuild starts by itself once a server can take the replicas. Start the servers that are down, \
+                 make room, or add a chunkserver on another host.",
     }
     /// One host failure would take several replicas of a segment.
     ReplicasShareHost = "REPLICAS_SHARE_HOST" {
@@ -634,23 +689,28 @@ findings! {
         severity: Warning,
         subject: Volume,
         source: Scan,
-        remedy: "Check the volume's data. Then choose a replica: keeping a member gives up those writes, and keeping \
-                 the returned replica gives up all later ones.",
+        remedy: "The cluster keeps the returned replica until you choose. Check the volume's data. Then choose a \
+                 replica: keeping a member gives up those writes, and keeping the returned replica gives up all later \
+                 ones.",
     }
     /// A client's request has waited for 10 s.
     RequestStuck = "REQUEST_STUCK" {
         severity: Error,
         subject: Volume,
         source: Check(|state, observed| checks::clients::stuck(state, &observed.detector, observed.now)),
-        remedy: "The primary may be waiting for another member, so check the findings of each server in `tidewater \
-                 volume map VOLUME`. If the cause is `no space`, make room.",
+        remedy: "The client keeps retrying, and the request completes by itself once the cause is gone, unless the \
+                 client's timeout ends it first. Start the server that the message names, or repair the network path \
+                 to it. That server may be waiting for another one, so also resolve the findings of the other servers \
+                 in `tidewater volume map VOLUME`. If the cause is `no space`, make room.",
     }
     /// A live restore has no job, or its job cannot copy some of the missing data.
     RestoreStalled = "RESTORE_STALLED" {
         severity: Error,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Resume the restore, or make its source available. Repair or overwrite damaged ranges.",
+        remedy: "The volume keeps its data, but reads of missing data wait and then fail. A running job retries by \
+                 itself, so make its source available. If there is no job, resume the restore. Repair or overwrite \
+                 damaged ranges.",
     }
     /// A process lacks the published revocations, or a server lacks those in another's files.
     RevocationsDiffer = "REVOCATIONS_DIFFER" {
@@ -665,22 +725,24 @@ findings! {
         severity: Error,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Repeat or cancel the rollback.",
+        remedy: "The rollback does not continue by itself. Repeat or cancel it with a command from the message.",
     }
     /// A scrub pass has exceeded `scrub-interval`, or will even at its full rate.
     ScrubOverdue = "SCRUB_OVERDUE" {
         severity: Warning,
         subject: Chunkserver,
         source: Check(checks::servers::overdue_scrubs),
-        remedy: "Raise `scrub-bytes-per-second` or `scrub-interval` on the chunkserver.",
+        remedy: "The scrub continues, but finds corruption later than intended. Raise `scrub-bytes-per-second` or \
+                 `scrub-interval` on the chunkserver.",
     }
     /// A segment has fewer replicas than configured.
     SegmentDegraded = "SEGMENT_DEGRADED" {
         severity: Warning,
         subject: VolumeData,
         source: Scan,
-        remedy: "Start the missing server, or wait for the rebuild, which begins after `repair-delay` (30 s). It \
-                 needs a host without a replica or fragment of that data, so add one if there is none.",
+        remedy: "The cluster rebuilds the missing replica by itself after `repair-delay` (30 s), and `tidewater job \
+                 list` shows the progress. Start the missing server if you can. The rebuild needs a host without a \
+                 replica or fragment of that data, so add one if there is none.",
     }
     /// A segment has no active primary, too many of its members are down, or its last member is filling another
     /// replica.
@@ -688,15 +750,19 @@ findings! {
         severity: Error,
         subject: VolumeData,
         source: Scan,
-        remedy: "Start the segment's servers, add a chunkserver for the last member to fill, or repair their disks. \
-                 Only if they are gone for good, recover from one replica, which can lose writes.",
+        remedy: "Requests to the segment wait, and continue by themselves once enough of its replicas are available. \
+                 Start the segment's servers that are down, or repair their disks, and erase nothing meanwhile. If \
+                 only one replica is left, the cluster first copies it to a second server, so add a chunkserver if \
+                 none has room. Only if the missing servers are gone for good, recover from one replica with \
+                 `tidewater segment force`, which can lose writes.",
     }
     /// A meta node runs a release that is too old for the cluster.
     ServerOutdated = "SERVER_OUTDATED" {
         severity: Warning,
         subject: MetaNode,
         source: NodeTask,
-        remedy: "Restart the meta node with the current release.",
+        remedy: "The other meta nodes continue without this node. Restart it with the current release, and it catches \
+                 up by itself.",
     }
     /// A backup repository may lack the cluster's current settings.
     SettingsNotBackedUp = "SETTINGS_NOT_BACKED_UP" {
@@ -711,29 +777,33 @@ findings! {
         severity: Warning,
         subject: Volume,
         source: NodeTask,
-        remedy: "Proceed as for `NODE_SATURATED`.",
+        remedy: "If the planner's mode lets it act, the planner moves load to other servers by itself. Check the \
+                 mode, and approve any decision that is waiting. If all servers are busy, limit other volumes or add \
+                 servers.",
     }
     /// Some segments lack a snapshot after a metadata restore or a forced recovery.
     SnapshotIncomplete = "SNAPSHOT_INCOMPLETE" {
         severity: Warning,
         subject: VolumeData,
         source: LeaderTask,
-        remedy: "Delete the snapshot, and take a new one.",
+        remedy: "The missing data cannot be rebuilt. Delete the snapshot, and take a new one.",
     }
     /// A volume has so many snapshots that new scheduled ones displace those that the rules keep.
     SnapshotLimitReached = "SNAPSHOT_LIMIT_REACHED" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Delete snapshots, or lower the `--keep` counts of the volume's policies and schedule. \
-                 `tidewater policy list --volume VOLUME` shows the policies.",
+        remedy: "Scheduled snapshots continue, but each one deletes an earlier snapshot. Delete snapshots, or lower \
+                 the `--keep` counts of the volume's policies and schedule. `tidewater policy list --volume VOLUME` \
+                 shows the policies.",
     }
     /// A reader has kept an expired snapshot for one interval of its schedule, and at least 30 s.
     SnapshotRetentionBlocked = "SNAPSHOT_RETENTION_BLOCKED" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Find the snapshot's reader in `tidewater attach list`, and stop or detach it.",
+        remedy: "The cluster deletes the snapshot once its reader has gone. Find the reader in `tidewater attach \
+                 list`, and stop or detach it.",
     }
     /// A schedule could not create its snapshot or delete an expired one.
     SnapshotScheduleFailing = "SNAPSHOT_SCHEDULE_FAILING" {
@@ -749,15 +819,17 @@ findings! {
         severity: Warning,
         subject: Volume,
         source: Check(|state, observed| checks::standbys::behind(state, observed.wall_ms)),
-        remedy: "Check the source's backups, and the schedule that updates the standby. After a metadata restore, \
-                 `tidewater standby demote` makes it follow again.",
+        remedy: "The standby catches up by itself once its schedule finds a newer backup. Check the source's backups, \
+                 and the schedule that updates the standby. After a metadata restore, `tidewater standby demote` \
+                 makes the standby follow again.",
     }
     /// A standby cannot reach its newest backup, or another volume has replaced its source.
     StandbyBlocked = "STANDBY_BLOCKED" {
         severity: Warning,
         subject: Volume,
         source: Check(checks::standbys::blocked),
-        remedy: "The message names the cause, and the command that resolves it.",
+        remedy: "The standby keeps its present data, and falls further behind. The message names the cause, and the \
+                 command that resolves it.",
     }
     /// A backed-up volume under a followed prefix has no standby, or the repository cannot be read.
     StandbyMissing = "STANDBY_MISSING" {
@@ -772,15 +844,16 @@ findings! {
         severity: Warning,
         subject: Tier,
         source: NodeTask,
-        remedy: "Proceed as for `CLUSTER_FILLING`, in that tier.",
+        remedy: "Once the tier's servers are full, their writes that need new space fail. Delete data or add capacity \
+                 in that tier before the time to full in `tidewater predict space` has passed.",
     }
     /// A volume's chunks cannot go where its tier policy requires.
     TierPolicyUnmet = "TIER_POLICY_UNMET" {
         severity: Warning,
         subject: Volume,
         source: LeaderTask,
-        remedy: "`tidewater tier status` shows the tiers. Add space to the one that is full or missing, or relax the \
-                 policy.",
+        remedy: "I/O continues on the tiers that hold the chunks now. Add space to the tier that `tidewater tier \
+                 status` shows as full or missing, or relax the policy.",
     }
     /// A meta node or chunkserver has a certificate but still accepts plaintext.
     TlsNotRequired = "TLS_NOT_REQUIRED" {
@@ -794,14 +867,16 @@ findings! {
         severity: Error,
         subject: Process,
         source: NodeTask,
-        remedy: "Stop the named process, and restart it with the current release. Repeat an unfinished metadata restore.",
+        remedy: "The cluster raises its feature level by itself once nothing blocks it. Stop the named process, and \
+                 restart it with the current release. Repeat an unfinished metadata restore.",
     }
     /// A volume has three or more replicas in a cluster of two storage hosts, so it stops if either fails.
     VolumeNeedsBothHosts = "VOLUME_NEEDS_BOTH_HOSTS" {
         severity: Warning,
         subject: VolumeData,
         source: Check(checks::layout::volumes_needing_both_hosts),
-        remedy: "Add a third storage host. To stay with two and a witness, run `volume set NAME --replicas 2`.",
+        remedy: "The volume works while both hosts are up. Add a third storage host. To stay with two and a witness, \
+                 run `tidewater volume set NAME --replicas 2`.",
     }
     /// The leader's requests to a webhook have failed for a minute.
     WebhookFailing = "WEBHOOK_FAILING" {
@@ -823,14 +898,16 @@ findings! {
         severity: Error,
         subject: Volume,
         source: LeaderTask,
-        remedy: "Mount the volume again, or restart its gateway and client. Then check the latest data.",
+        remedy: "The lost writes do not return, and flushes keep failing so that the application notices. Mount the \
+                 volume again, or restart its gateway and client. Then check the latest data.",
     }
     /// A client and the chunkservers on its host name different zones or regions.
     ZoneLabelsDiffer = "ZONE_LABELS_DIFFER" {
         severity: Warning,
         subject: Cluster,
         source: Check(|state, _| checks::hosts::differing_zones(state)),
-        remedy: "Give both the same labels. In the chart, replace typed zones with `cluster.chunkserver.topologyFromNodes`.",
+        remedy: "I/O is not affected. Give the client and the chunkservers the same labels. In the chart, replace \
+                 typed zones with `cluster.chunkserver.topologyFromNodes`.",
     }
 }
 

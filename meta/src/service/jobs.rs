@@ -129,6 +129,11 @@ async fn cancel_job(
         JobId::DeviceDrain(server, device) => {
             Command::Tiering(tiering::Op::Drain { server, device, draining: false, actor })
         }
+        JobId::Rebuild => {
+            let why =
+                "a rebuild cannot be cancelled; it ends when every segment has all its replicas";
+            return Err(Rejected::conflict(why).into());
+        }
     };
     consensus.execute(command).await
 }

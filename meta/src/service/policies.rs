@@ -164,7 +164,9 @@ pub(super) async fn list_policies(
     }
     let policies =
         policies.into_iter().filter_map(|policy| describe(state, policy, consensus.wall_ms()));
-    Ok(rpc::ListPoliciesReply { policies: policies.collect() })
+    let former = state.policies.protection.former_repositories.keys();
+    let former_repositories = former.filter(|_| access::program().is_none()).cloned().collect();
+    Ok(rpc::ListPoliciesReply { policies: policies.collect(), former_repositories })
 }
 
 fn describe_volume(

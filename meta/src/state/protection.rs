@@ -24,6 +24,8 @@ tables! {
     assigned: VolumeId => String = 216,
     /// By policy id.
     records: VolumeId => BTreeMap<u64, Record> = 217,
+    /// The repositories that policies have stopped using, each with the revision of that change. Their backups remain.
+    former_repositories: String => u64 = 218,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,7 +219,7 @@ impl ClusterState {
 
     /// Changes with every table on which the lists of policies and their volumes depend.
     pub(crate) fn protection_hash(&self) -> u64 {
-        let Tables { rows, assigned, records } = &self.policies.protection;
+        let Tables { rows, assigned, records, .. } = &self.policies.protection;
         rows.hash()
             ^ assigned.hash()
             ^ records.hash()

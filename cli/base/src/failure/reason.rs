@@ -15,6 +15,8 @@ pub const NO_SPACE: &str = "no-space";
 pub const CORRUPT: &str = "corrupt";
 /// The command's attachment was taken over or has expired.
 pub const FENCED: &str = "fenced";
+/// The command needs a confirmation, and has changed nothing.
+pub const NOT_CONFIRMED: &str = "not-confirmed";
 
 #[cfg(test)]
 mod tests {
@@ -40,7 +42,7 @@ mod tests {
             MetaCode::Internal,
         ];
         let of_commands = [Code::Other, Code::Usage, Code::Unhealthy, Code::Interrupted];
-        let reasons = [EXISTS, DIFFERS, DENIED, UNKNOWN, NO_SPACE, CORRUPT, FENCED]
+        let reasons = [EXISTS, DIFFERS, DENIED, UNKNOWN, NO_SPACE, CORRUPT, FENCED, NOT_CONFIRMED]
             .into_iter()
             .chain(Reason::ALL.iter().map(|reason| reason.name()))
             .chain(of_cluster.map(|code| Failure::from(MetaError::new(code, "")).reason))

@@ -1,7 +1,10 @@
 //! Changes a policy, after showing or confirming what the change deletes.
 
 use tidewater_client::MetaCode;
-use tidewater_proto::rpc::{self, KeepRules, PolicySettings};
+use tidewater_proto::{
+    rpc::{self, KeepRules, PolicySettings},
+    units::counted,
+};
 
 use super::{PolicyView, Review, find, get, service, view::ExpiringView, warn_of_missing_volumes};
 use crate::{
@@ -24,6 +27,7 @@ pub(super) async fn edit(
     form::check("policy", name, current.id)?;
     let mut attempts = 0;
     loop {
+        form::check(form::REVISION, name, current.revision)?;
         let mut settings = current.settings.clone().unwrap_or_default();
         edit(&mut settings)?;
         attempts += 1;
@@ -77,9 +81,11 @@ pub(super) async fn submit(
                 Box::pin(service.plan(&context.cluster, current, &settings.repository)).await?,
             );
         }
-        if reply.expiring_count > 0 || keeps_fewer_backups(&former, &settings) {
+        let keeps_fewer = keeps_fewer_backups(&former, &settings);
+        if (reply.expiring_count > 0 || keeps_fewer) && !review.confirmation.names(name) {
+            let deleted = describe_deletions(context, &reply, keeps_fewer).await;
             let question = format!(
-                "This change can delete older copies, which --dry-run lists. Change policy {name}?"
+                "This change deletes {deleted}, which --dry-run lists. Change policy {name}?"
             );
             review.confirmation.confirm_as(&question, "policy", name)?;
         }
@@ -114,6 +120,22 @@ pub(super) async fn submit(
     let view = Changed { item: view, changed: !review.dry_run && stored != Some(settings) };
     context.output.one(&view)?;
     context.output.section(&view.item.expiring.unwrap_or_default())
+}
+
+/// Counts what the change in `preview` deletes.
+async fn describe_deletions(
+    context: &Context,
+    preview: &rpc::SetPolicyReply,
+    keeps_fewer_backups: bool,
+) -> String {
+    let snapshots = counted(preview.expiring_count, "snapshot");
+    let Some(policy) = preview.policy.as_ref().filter(|_| keeps_fewer_backups) else {
+        return snapshots;
+    };
+    match Box::pin(backup::policy::preview(&context.cluster, policy)).await {
+        Ok(ids) => format!("{snapshots} and {}", counted(ids.len(), "backup")),
+        Err(_) => format!("{snapshots} and possibly backups (this host cannot list them)"),
+    }
 }
 
 /// Judges by the rules alone, because this host may have no access to the repository.

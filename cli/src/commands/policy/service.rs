@@ -130,9 +130,7 @@ impl Args {
             return elsewhere("--no-service was given");
         }
         // A form of the console must not configure the console's host.
-        if std::env::var_os(form::VARIABLE).is_some()
-            || !target::is_own_cluster(cluster.endpoints())
-        {
+        if form::is_caller() || !target::is_own_cluster(cluster.endpoints()) {
             return elsewhere("only root on a host of the cluster sets one up");
         }
         if variable(OPTIONS)?.is_some_and(|options| options != POLICIES) {

@@ -190,7 +190,11 @@ impl Options {
         ];
         settings.backup_keep = updated(settings.backup_keep, counts);
         if settings.repository.is_empty() && counts.into_iter().flatten().any(|count| count > 0) {
-            return Err(Failure::new(Code::Usage, "the --backup-keep options need --repo"));
+            return Err(Failure::new(
+                Code::Usage,
+                "a policy without a repository keeps no backups",
+            )
+            .hint("add --repo, or omit the --backup-keep options"));
         }
         Ok(())
     }

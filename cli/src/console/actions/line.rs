@@ -22,8 +22,16 @@ pub(in crate::console) struct CommandLine {
 
 impl CommandLine {
     /// The text of the command for an unfinished form, with capitals in place of missing values.
-    pub(in crate::console) fn preview(action: &Action, values: &Values) -> String {
-        Self::build(action, values).to_string()
+    pub(in crate::console) fn preview(
+        action: &Action,
+        values: &Values,
+        endpoint: Option<&str>,
+    ) -> String {
+        let mut line = Self::build(action, values);
+        if let Some(endpoint) = endpoint {
+            line.add_option("endpoint", endpoint);
+        }
+        line.to_string()
     }
 
     /// The CLI checks the values themselves.
@@ -36,13 +44,18 @@ impl CommandLine {
         let line = Self::build(action, values);
         for field in applicable(action, values) {
             let value = values.get(field.name).map_or("", String::as_str);
-            if field.kind == Kind::Confirmation && value != line.subject {
+            let is_confirming =
+                field.kind == Kind::Confirmation && (field.required || !value.is_empty());
+            if is_confirming && value != line.subject {
                 return invalid(format!(
                     "type the name {} to confirm; nothing was changed",
                     line.subject
                 ));
             }
-            if field.required && value.is_empty() {
+            // A schedule may stay unchanged, but cannot be cleared.
+            let is_needed =
+                field.required || (field.kind == Kind::Schedule && values.contains_key(field.name));
+            if is_needed && value.is_empty() {
                 return invalid(format!("field {:?} needs a value", field.label));
             }
             // The command would take the first part of the name for part of the volume's.
@@ -178,7 +191,8 @@ mod tests {
     #[test]
     fn the_cli_accepts_every_action_with_full_and_with_cleared_fields() {
         for action in ACTIONS.iter() {
-            let cleared = filled(action, |field| if field.required { sample(field) } else { "" });
+            let is_needed = |field: &Field| field.required || field.kind == Kind::Schedule;
+            let cleared = filled(action, |field| if is_needed(field) { sample(field) } else { "" });
             for values in [filled(action, sample), cleared] {
                 let line = CommandLine::checked(action, &values).unwrap();
                 let parsed = Args::try_parse_from(["tidewater"].into_iter().chain(line.words()));

@@ -61,7 +61,8 @@ enum Kind {
     Schedule,
     /// The address of one of the [repositories](super::repositories).
     Repository,
-    /// Must repeat the subject. It becomes `--confirm NAME`, or `--yes` in a field of that name.
+    /// Must repeat the subject. It becomes `--confirm NAME`, or `--yes` in a field of that name. Unless the field is
+    /// required, the form shows it only after the command has asked for a confirmation.
     Confirmation,
 }
 

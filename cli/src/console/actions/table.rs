@@ -152,7 +152,8 @@ fn policy_fields() -> Vec<Field> {
     vec![
         operand("policy", "Policy"),
         lines("volume", "Volumes", "--no-volumes").hint("One name per line"),
-        lines("prefix", "Prefixes", "--no-prefixes").hint("Such as prod/, or * for all; covers later volumes too"),
+        lines("prefix", "Prefixes", "--no-prefixes")
+            .hint("Such as prod/, or * for all; covers later volumes too"),
         Field::new(Kind::Schedule, "schedule", "Schedule")
             .required()
             .hint("An interval, such as 1h, or times of day, such as 02:00, 14:00"),
@@ -164,14 +165,16 @@ fn policy_fields() -> Vec<Field> {
         option("time-zone", "Time zone").if_cleared("--time-zone=UTC"),
         Field::new(Kind::Repository, "repo", "Repository")
             .if_cleared("--no-repo")
-            .hint("Add others with the CLI's --repo. Without counts below, backups are kept like snapshots")
+            .hint("Without counts below, backups are kept like snapshots")
             .section(BACKUPS),
         count("backup-keep-hourly", "Hourly backups").section(BACKUPS),
         count("backup-keep-daily", "Daily backups").section(BACKUPS),
         count("backup-keep-weekly", "Weekly backups").section(BACKUPS),
         count("backup-keep-monthly", "Monthly backups").section(BACKUPS),
         count("backup-keep-last", "Newest backups").section(BACKUPS),
-        Field::new(Kind::Switch, "together", "Snapshot all its volumes at one instant").if_cleared("--together=false").section(MORE),
+        Field::new(Kind::Switch, "together", "Snapshot all its volumes at one instant")
+            .if_cleared("--together=false")
+            .section(MORE),
         lines("group", "Groups", "--no-groups")
             .hint("Prefixes whose volumes are snapshotted at one instant")
             .section(MORE),
@@ -180,9 +183,13 @@ fn policy_fields() -> Vec<Field> {
 
 fn policies() -> Vec<Action> {
     let policy = || operand("policy", "Policy");
-    let dry_run = Field::new(Kind::Switch, "dry-run", "Dry run")
-        .hint("Only shows the copies that would be deleted");
-    // A form omits an optional field that is unchanged, and so keeps another admin's change of it.
+    // The command asks for a confirmation only if the change deletes copies, and its question counts them.
+    let review = || {
+        let dry_run = Field::new(Kind::Switch, "dry-run", "Dry run")
+            .hint("Only shows the copies that would be deleted");
+        [dry_run, Field { required: false, ..confirmation("confirm") }]
+    };
+    // A form omits an optional field that is unchanged, which keeps the command short.
     let changed_fields = policy_fields()
         .into_iter()
         .map(|field| Field { required: field.kind == Kind::Operand, ..field });
@@ -196,14 +203,14 @@ fn policies() -> Vec<Action> {
         action(
             "policy set",
             "Change policy",
-            "Snapshots and backups that the new rules do not keep are deleted.",
-            changed_fields.chain([dry_run, confirmation("confirm")]),
+            "If the new rules delete snapshots or backups, the form counts them and asks first.",
+            changed_fields.chain(review()),
         ),
         action(
             "policy add",
             "Add to policy",
             "The volume stays in its other policies.",
-            [policy(), volume()],
+            [policy(), volume()].into_iter().chain(review()),
         ),
         action(
             "policy delete",

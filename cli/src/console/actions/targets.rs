@@ -6,7 +6,7 @@ use tidewater_proto::rpc;
 use super::{Action, Kind, Values};
 use crate::{commands::form, failure::Failure};
 
-/// The ids of the existing volume, snapshot and policy that `values` name, by field.
+/// The ids of the existing volume, snapshot and policy that `values` name, by field, and the policy's revision.
 pub(in crate::console) async fn identify(
     cluster: &Cluster,
     action: &Action,
@@ -21,7 +21,11 @@ pub(in crate::console) async fn identify(
             }
             (Kind::Operand, "policy") => {
                 let listed = cluster.list_policies(rpc::ListPoliciesRequest::default()).await;
-                listed.map(|all| all.policies.iter().find(|own| own.name == name).map(|own| own.id))
+                listed.map(|all| {
+                    let policy = all.policies.iter().find(|own| own.name == name)?;
+                    ids.insert(form::REVISION.to_owned(), policy.revision.to_string());
+                    Some(policy.id)
+                })
             }
             (Kind::Snapshot, _) => {
                 let volume = values.get("volume").cloned().unwrap_or_default();
@@ -54,5 +58,6 @@ pub(in crate::console) async fn check(
     let current = identify(cluster, action, values).await?;
     let changed = expected.iter().find(|(field, id)| current.get(*field) != Some(*id));
     let Some((field, _)) = changed else { return Ok(()) };
-    Err(form::outdated(field, values.get(field).map_or("", String::as_str)))
+    let name = values.get(if field == form::REVISION { "policy" } else { field.as_str() });
+    Err(form::outdated(field, name.map_or("", String::as_str)))
 }

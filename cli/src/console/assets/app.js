@@ -11,7 +11,7 @@ import { backups } from "./pages/backups.js";
 import { decision, decisions } from "./pages/decisions.js";
 import { events } from "./pages/events.js";
 import { forecast } from "./pages/forecast.js";
-import { banner, health } from "./pages/health.js";
+import { approvalBanner, banner, health } from "./pages/health.js";
 import { jobs } from "./pages/jobs.js";
 import { overview } from "./pages/overview.js";
 import { policies } from "./pages/policies.js";
@@ -20,12 +20,10 @@ import { server, servers } from "./pages/servers.js";
 import { volume } from "./pages/volume.js";
 import { volumes } from "./pages/volumes.js";
 import { route, withSettings } from "./route.js";
-import { answers, isLoading, read, refresh, track } from "./store.js";
+import { answers, isLoading, isStale, read, refresh, track } from "./store.js";
 import { empty, heading } from "./widgets.js";
 
 const REFRESH_MS = 2000;
-/** An older summary counts as stale, even if its request has not failed yet. */
-const STALE_MS = 10_000;
 const SEARCH_DELAY_MS = 200;
 
 /** @type {Map<string, (summary: Summary) => Content>} */
@@ -63,8 +61,7 @@ function content({ value, error }) {
 function draw() {
   const summary = read("summary");
   const { error, value, receivedMs } = summary;
-  const isStale = Boolean(error) || Date.now() - (receivedMs ?? Date.now()) > STALE_MS;
-  if (isStale) {
+  if (isStale()) {
     const title =
       error instanceof Disconnected ? "Disconnected" : error ? "Cannot read the cluster" : "Waiting for the cluster";
     const age = value ? ` The data below is from ${time(receivedMs)}.` : "";
@@ -83,7 +80,7 @@ function draw() {
       ),
     );
   } else {
-    patchChildren(status, element("div", {}, value && banner(value)));
+    patchChildren(status, element("div", {}, value && [banner(value), approvalBanner(value)]));
   }
   updated.textContent = receivedMs ? `Updated ${time(receivedMs)}` : "";
   // Dialogs open between two draws, and need this view at once.
@@ -91,7 +88,7 @@ function draw() {
   patchChildren(user, element("div", {}, account()));
   const { path, page, name } = route();
   patchChildren(main, element("div", {}, element("div", { class: "page", "data-key": path }, content(summary))));
-  main.classList.toggle("stale", isStale);
+  main.classList.toggle("stale", isStale());
   main.ariaBusy = `${isLoading()}`;
   for (const anchor of document.querySelectorAll("nav a")) {
     anchor.ariaCurrent = anchor.getAttribute("href") === `#${page}` ? "page" : null;
@@ -120,6 +117,8 @@ addEventListener("hashchange", () => {
   render();
   if (shownPath === route().path) return;
   shownPath = route().path;
+  // A dialog belongs to the page that opened it.
+  dialog.close();
   main.focus({ preventScroll: true });
   scrollTo(0, 0);
 });

@@ -1,12 +1,14 @@
 // The CLI commands that the console offers for copying.
 
 import { element } from "./dom.js";
+import { read } from "./store.js";
 import { panel } from "./widgets.js";
 
 /** Quotes a word for a POSIX shell. @type {(word: string) => string} */
 const quote = (word) => (/^[\w@+:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /**
+ * A command for the console's cluster.
  * @param {string} verb
  * @param {(string | number)[]} operands
  * @param {Record<string, string | true>} options
@@ -20,14 +22,19 @@ export function command(verb, operands = [], options = {}) {
   const words = operands.map((operand) => quote(`${operand}`));
   // A name that starts with a dash would be read as an option.
   const hasDash = operands.some((operand) => `${operand}`.startsWith("-"));
-  const text = ["tidewater", verb, ...(hasDash ? [...flags, "--", ...words] : [...words, ...flags])].join(" ");
-  return commandText(text);
+  const before = ["tidewater", verb, ...(hasDash ? [] : words), ...flags].join(" ");
+  const after = hasDash && ` -- ${words.join(" ")}`;
+  const endpoint = read("actions").value?.endpoint;
+  // The page clips a long list of endpoints, but a copy has all of them.
+  const target = endpoint && [" ", element("span", { class: "endpoint" }, `--endpoint ${quote(endpoint)}`)];
+  return commandText(before, target, after);
 }
 
-/** @type {(text: string) => HTMLElement} */
-export function commandText(text) {
-  const copy = element("button", { type: "button", "aria-label": `Copy ${text}` }, "Copy");
-  return element("span", { class: "command" }, element("code", {}, text), copy);
+/** @type {(...text: Content[]) => HTMLElement} */
+export function commandText(...text) {
+  const code = element("code", {}, text);
+  const copy = element("button", { type: "button", "aria-label": `Copy ${code.textContent}` }, "Copy");
+  return element("span", { class: "command" }, code, copy);
 }
 
 /** @type {(commands: Record<string, Content>) => HTMLElement} */

@@ -67,6 +67,9 @@ export function time(when) {
   return `${day(+date)}${year}, ${clock(+date).slice(0, 5)}`;
 }
 
+/** @type {(nowMs: number, thenMs: number) => string} */
+export const ago = (nowMs, thenMs) => `${duration(Math.max(nowMs - thenMs, 0))} ago`;
+
 /** @type {(ids: number[]) => string} */
 export const servers = (ids) => ids.map((id) => `s${id}`).join(", ") || MISSING;
 

@@ -81,8 +81,17 @@ function toolbar({ id, brief, filter }, { query }, rows) {
   return element("div", { class: "toolbar", "data-key": "toolbar" }, input, filter);
 }
 
+/** A cell's text, and its sort key, which may have what the cell omits. @type {<T>(column: Column<T>, row: T) => string} */
+function searchedText({ cell, key }, row) {
+  const shown = element("td", {}, cell(row));
+  // Commands and buttons have the same words in every row.
+  for (const control of shown.querySelectorAll(".command, .button")) control.remove();
+  const sorted = key?.(row);
+  return `${shown.textContent} ${typeof sorted === "string" ? sorted : ""}`;
+}
+
 /**
- * A list whose rows are all in the browser. A search matches the columns' sort keys.
+ * A list whose rows are all in the browser.
  * @template T
  * @param {T[]} rows
  * @param {ListOptions<T>} list
@@ -91,11 +100,7 @@ function toolbar({ id, brief, filter }, { query }, rows) {
 export function localList(rows, list) {
   const wanted = request(list);
   const key = list.columns.find(({ sort }) => sort === wanted.sort)?.key ?? (() => 0);
-  const text = (/** @type {T} */ row) =>
-    list.columns
-      .map((column) => column.key?.(row))
-      .filter((value) => typeof value === "string")
-      .join(" ");
+  const text = (/** @type {T} */ row) => list.columns.map((column) => searchedText(column, row)).join(" ");
   return [toolbar(list, wanted, rows.length), table(list, wanted, cutPage(rows, wanted, text, key))];
 }
 

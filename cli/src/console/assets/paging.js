@@ -12,7 +12,8 @@ const COLLATOR = new Intl.Collator("en", { numeric: true });
  */
 export function cutPage(rows, { query = "", descending, offset = 0, limit = 50 }, text, key) {
   const words = query.toLowerCase().split(/\s+/).filter(Boolean);
-  const matching = rows.filter((row) => words.every((word) => text(row).toLowerCase().includes(word)));
+  const hasWords = (/** @type {string} */ searched) => words.every((word) => searched.includes(word));
+  const matching = words.length > 0 ? rows.filter((row) => hasWords(text(row).toLowerCase())) : rows;
   const keyed = matching.map((row) => ({ row, key: key(row) }));
   keyed.sort(({ key: a }, { key: b }) => {
     if (a == null || b == null) return Number(a == null) - Number(b == null);

@@ -5,6 +5,9 @@ import { Disconnected, get, queryString } from "./api.js";
 
 /** @typedef {Reading<any> & { view: keyof Views, parameters: Query, key: string, pending?: boolean }} Entry */
 
+/** An older summary counts as stale, even if its request has not failed yet. */
+const STALE_MS = 10_000;
+
 /** @type {Map<string, Entry>} */
 let entries = new Map();
 /** @type {Map<string, Entry>} */
@@ -61,6 +64,12 @@ export function track(render) {
 }
 
 export const refresh = () => entries.forEach(update);
+
+/** Whether the cluster's present state is unknown. */
+export function isStale() {
+  const { error, receivedMs } = read("summary");
+  return Boolean(error) || Date.now() - (receivedMs ?? Date.now()) > STALE_MS;
+}
 
 /** Whether a view has yet to answer for the first time. */
 export const isLoading = () => [...entries.values()].some((entry) => !entry.receivedMs && !entry.error);

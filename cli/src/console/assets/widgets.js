@@ -23,6 +23,9 @@ export const toned = (tone, text) => element("span", { class: tone }, text);
 /** @type {(tone: Tone, text: string) => HTMLElement} */
 export const badge = (tone, text) => element("span", { class: `badge ${tone}` }, text);
 
+/** Shows the parts between backticks as code. @type {(text: string) => Content} */
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
+
 /** @type {(...content: Content[]) => HTMLElement} */
 export const note = (...content) => element("p", { class: "note" }, ...content);
 

@@ -15,6 +15,7 @@ pub(super) async fn policies(cluster: &Cluster, volume: Option<String>) -> Resul
     let rows = cluster.list_policies(request).await?.policies.into_iter().map(|policy| {
         json!({
             "name": policy.name,
+            "revision": policy.revision,
             "volumes": policy.covered_volumes,
             "missingVolumes": policy.missing_volumes,
             "nextMs": policy.next_ms,

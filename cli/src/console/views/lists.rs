@@ -7,6 +7,7 @@ use tidewater_proto::rpc;
 use super::{Parameters, findings, forms, load};
 use crate::{
     commands::{Context, predict::LocalityView, volume::document},
+    console::repositories,
     failure::Failure,
 };
 
@@ -45,6 +46,19 @@ fn standby(standby: &rpc::Standby) -> Value {
     })
 }
 
+fn restore(restore: &rpc::LiveRestore) -> Value {
+    let source = restore.source.as_ref().map(|source| {
+        let is_backup = source.kind() == rpc::LiveSourceKind::Backup;
+        json!({
+            "backup": is_backup.then_some(&source.id),
+            "location": source.location,
+            "options": repositories::options(&source.location).into_iter().collect::<Value>(),
+            "dataBytes": source.data_bytes,
+        })
+    });
+    json!({ "doneBytes": restore.done_bytes, "source": source })
+}
+
 fn volume_row(row: &rpc::VolumeSummary) -> Value {
     let volume = row.volume.clone().unwrap_or_default();
     let mut programs: Vec<_> = volume.attachments.iter().map(|one| &one.program).collect();
@@ -57,7 +71,8 @@ fn volume_row(row: &rpc::VolumeSummary) -> Value {
         "encrypted": !volume.master_id.is_empty(),
         "programs": programs,
         "health": row.severity().label(),
-        "code": row.code,
+        "condition": row.condition,
+        "restore": volume.restore.as_ref().map(restore),
         "usedBytes": row.used_bytes,
         "replicasUp": row.replicas_up,
         "snapshots": row.snapshots,

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tidewater_client::Cluster;
+use tidewater_meta::findings::Finding;
 use tidewater_proto::rpc;
 
 use super::{actions::ACTIONS, api::FAST};
 use crate::{
     commands::{Context, HostNames, failover::program as supervised, health},
     failure::{Code, Failure},
+    target::DEFAULT_ENDPOINT,
 };
 
 /// The query string of a request.
@@ -22,6 +25,7 @@ use crate::{
 pub(super) struct Parameters {
     pub(super) name: Option<String>,
     pub(super) repo: String,
+    pub(super) volume_id: u64,
     query: String,
     sort: String,
     descending: bool,
@@ -109,13 +113,17 @@ impl View {
             }
             Self::Planner => planner(&cluster.get_predict_status(rpc::Empty {}).await?),
             Self::Policies => forms::policies(cluster, parameters.name.clone()).await?,
-            Self::Actions => {
-                json!({ "items": *ACTIONS, "endpoint": cluster.endpoints().join(",") })
-            }
+            Self::Actions => json!({ "items": *ACTIONS, "endpoint": endpoint_option(cluster) }),
             Self::Load => load::history(cluster, parameters).await?,
             Self::Outlook => load::outlook(&cluster.get_outlook(rpc::Empty {}).await?),
         })
     }
+}
+
+/// The `--endpoint` of the commands that the pages offer. The default is left out, so that the commands also work on
+/// the cluster's other hosts.
+pub(super) fn endpoint_option(cluster: &Cluster) -> Option<String> {
+    Some(cluster.endpoints().join(",")).filter(|endpoints| endpoints != DEFAULT_ENDPOINT)
 }
 
 fn findings(groups: &[rpc::FindingGroup]) -> Value {
@@ -128,8 +136,11 @@ fn findings(groups: &[rpc::FindingGroup]) -> Value {
         )
     };
     let group = |group: &rpc::FindingGroup| {
+        let known = Finding::from_code(&group.code);
         json!({
             "code": group.code,
+            "remedy": known.map(Finding::remedy),
+            "isAboutVolume": known.is_some_and(Finding::is_about_volume),
             "severity": group.severity().label(),
             "total": group.total,
             "findings": group.findings.iter().map(finding).collect::<Value>(),
@@ -147,6 +158,8 @@ fn summary(summary: &rpc::ClusterSummary) -> Value {
     };
     json!({
         "timeMs": summary.time_ms,
+        "cluster": summary.cluster,
+        "pendingDecisions": summary.pending_decisions,
         "groups": findings(&health.groups),
         "healthAgeMs": summary.health_age_ms,
         "volumes": health.volumes,

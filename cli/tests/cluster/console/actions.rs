@@ -1,5 +1,7 @@
 //! The console's actions in Chromium: over HTTPS, by keyboard, and at a phone's width.
 
+mod protection;
+
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     net::TcpListener,
@@ -22,6 +24,8 @@ use crate::{
 };
 
 const PHONE_WIDTH: u32 = 360;
+/// The command that the open form would run.
+const PREVIEW: &str = "dialog form > div > .command";
 
 struct Page {
     browser: Browser,
@@ -48,7 +52,7 @@ impl Page {
     fn open(&self, action: &str, about: &str) {
         self.browser.focus(&format!("[data-action={action}][data-preset*='{about}']"));
         self.browser.press(ENTER);
-        self.browser.await_text("dialog code", &[&action.replace('-', " ")]);
+        self.browser.await_text(PREVIEW, &[&action.replace('-', " ")]);
     }
 
     fn fill(&self, field: &str, text: &str) {
@@ -125,7 +129,8 @@ fn create_a_volume(page: &Page) {
     browser.press(ENTER);
     browser.await_text("dialog code", &["volume create NAME"]);
     browser.press(&format!("{VOLUME}{TAB}lots{ENTER}"));
-    browser.await_text("dialog [role=alert]", &["lots", "--size"]);
+    browser.await_text("dialog [role=alert]", &["'lots' for “Size”"]);
+    browser.await_true("!document.querySelector('dialog [role=alert]').innerText.includes('--')");
     browser.press(TAB);
     page.fill("size", "8MiB");
     page.submit("volume-create");
@@ -152,9 +157,16 @@ fn edit_policies(page: &Page, shell: &Shell) {
     page.check_layout("protected");
 
     page.visit("policies", &[VOLUME]);
-    page.act("policy-set", "standard", &[("schedule", "15m"), ("confirm", "standard")]);
+    page.act("policy-set", "standard", &[("schedule", "15m")]);
     browser.await_text("main", &["every 15m", "24 newest, 24 hourly, 14 daily"]);
-    page.act("policy-set", "standard", &[("schedule", "02:00, 14:00"), ("confirm", "standard")]);
+    page.open("policy-set", "standard");
+    page.fill("schedule", &format!("02:00, 14:00{ENTER}"));
+    // The change deletes a snapshot only if a quarter of an hour has begun during the test.
+    let is_open = "document.querySelector('dialog').open";
+    browser.await_true(&format!("!{is_open} || document.activeElement.name === 'confirm'"));
+    if browser.evaluate(is_open) == true {
+        browser.press(&format!("standard{ENTER}"));
+    }
     browser.await_text("main", &["at 02:00, 14:00", "24 hourly, 14 daily"]);
     page.check_layout("policies");
     assert_eq!(output(shell, "tidewater policy show standard")["volumes"], json!([VOLUME]));

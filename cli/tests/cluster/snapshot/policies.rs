@@ -166,7 +166,7 @@ fn group_is_consistent_across_leaders_and_health_reports_an_outage() {
     let oldest = format!("db/data@{}", cuts[0]["name"].as_str().unwrap());
     let preview = ok(&cluster, "policy set often --keep-last 2 --dry-run");
     assert!(preview["expiring"].to_string().contains(&oldest), "{preview}");
-    refused(&cluster, "policy set often --keep-last 2", 1, "not confirmed");
+    refused(&cluster, "policy set often --keep-last 2", 1, "not confirmed: This change deletes ");
     ok(&cluster, &format!("snapshot show {oldest}"));
     ok(&cluster, "policy set often --keep-last 2 --confirm often");
     let list =

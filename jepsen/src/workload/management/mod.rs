@@ -119,7 +119,10 @@ pub(crate) fn manage(
 /// Requires that no job is left, and no finding: none at all if `is_strict`, or else none about an operator's volume.
 fn check_health(operator: &Operator<'_>, is_strict: bool) -> Result<(), Fault> {
     let mut left = operator.cli.list("job list")?;
-    left.retain(|job| is_strict || text(job, "subject") != VOLUME);
+    // A rebuild may be that of the main volume. The findings below show whether it concerns an operator's volume.
+    left.retain(|job| {
+        is_strict || (text(job, "subject") != VOLUME && text(job, "kind") != "rebuild")
+    });
     let findings = operator.cli.list("health")?.into_iter();
     left.extend(findings.filter(|found| is_strict || text(found, "subject").starts_with(PREFIX)));
     if left.is_empty() {

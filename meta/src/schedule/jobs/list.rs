@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Derives the unfinished jobs. The cost follows their size, not that of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     erasure::{BaseState, Order},
@@ -65,6 +65,7 @@ impl Sources<'_> {
         jobs.extend(self.coding_jobs());
         jobs.extend(state.migrations.running.iter().map(|(_, row)| self.migration(row)));
         jobs.extend(self.device_drains());
+        jobs.extend(self.rebuild());
         // A drain may use any server, so it takes the space that the other jobs leave.
         for (_, row) in state.servers.iter().filter(|(_, row)| row.draining) {
             jobs.extend(self.drain(row, &space::reserved(&jobs)));
@@ -227,27 +228,61 @@ impl Sources<'_> {
     fn migration(&self, row: &MigrationRow) -> Job {
         let volume = row.spec.volume;
         let (done, total) = self.state.migration_steps(volume);
-        let mut reserved = Growth::new();
-        for (record, intent) in self.state.moves_of(volume).filter(|_| row.phase.can_roll_back()) {
+        let mut uncopied = Growth::new();
+        for (record, intent) in self.state.moves_of(volume) {
             let missing = intent.incoming().filter(|&server| member_on(record, server).is_none());
-            space::add(&mut reserved, missing.map(|server| (server, intent.bytes)));
+            space::add(&mut uncopied, missing.map(|server| (server, intent.bytes)));
         }
+        let remaining = uncopied.values().sum::<u64>().min(row.bytes);
+        let reserved = if row.phase.can_roll_back() { uncopied } else { Growth::new() };
         let status = match row.phase {
             _ if row.paused => Status::Paused,
             Phase::RollingBack => Status::Cancelling,
             _ => Status::Running,
         };
-        let remaining = total.saturating_sub(done) as u64;
+        let reason = row.spec.reason.name();
+        let phase = row.phase.name();
         Job {
             status,
-            total: total as u64,
-            detail: format!("{}, {}", row.spec.reason.name(), row.phase.name()),
+            total: row.bytes,
+            // The steps show the progress of the phases that copy nothing.
+            detail: format!("{reason}, {phase}, {done} of {total} steps done"),
             obstacle: self.unfit_server(&reserved),
             is_waiting: row.phase == Phase::Probation,
             reserved,
             started_ms: row.entered_ms(Phase::Planned),
-            ..self.of_volume(JobId::Migration(row.id), volume, remaining, "steps")
+            ..self.of_volume(JobId::Migration(row.id), volume, remaining, "bytes")
         }
+    }
+
+    /// One job stands for all missing replicas, because the loss of a server can affect every volume.
+    fn rebuild(&self) -> Option<Job> {
+        let mut missing = 0;
+        let mut copying = 0;
+        let mut volumes = BTreeSet::new();
+        for record in self.state.index.unsettled.iter().filter_map(|&id| self.state.segment(id)) {
+            let lacking = usize::from(record.replicas).saturating_sub(record.members.len());
+            if lacking > 0 {
+                missing += lacking;
+                copying +=
+                    record.joining().filter(|new| !self.is_down(new.server)).count().min(lacking);
+                volumes.insert(record.segment.volume);
+            }
+        }
+        if missing == 0 {
+            return None;
+        }
+        let (status, activity) = match copying {
+            0 => (Status::Waiting, "waiting for a server to return, or for a spare".to_owned()),
+            _ => (Status::Running, format!("copying {}", counted(copying, "replica"))),
+        };
+        Some(Job {
+            status,
+            detail: format!("{} degraded; {activity}", counted(volumes.len(), "volume")),
+            // `REPAIR_BLOCKED` reports a lack of progress, because this job cannot be cancelled.
+            is_waiting: true,
+            ..Job::new(JobId::Rebuild, "cluster".to_owned(), missing as u64, "replicas")
+        })
     }
 
     fn device_drains(&self) -> Vec<Job> {

@@ -44,6 +44,8 @@ pub(crate) enum JobId {
     Migration(u64),
     Drain(ServerId),
     DeviceDrain(ServerId, String),
+    /// The repair of all segments that lack a replica.
+    Rebuild,
 }
 
 impl JobId {
@@ -57,6 +59,7 @@ impl JobId {
             Self::Thaw(_) => "thaw",
             Self::Migration(_) => "migration",
             Self::Drain(_) | Self::DeviceDrain(..) => "drain",
+            Self::Rebuild => "rebuild",
         }
     }
 }
@@ -74,6 +77,7 @@ impl fmt::Display for JobId {
             Self::Migration(id) => write!(f, "{kind}-{id}"),
             Self::Drain(server) => write!(f, "{kind}-{server}"),
             Self::DeviceDrain(server, device) => write!(f, "{kind}-{server}/{device}"),
+            Self::Rebuild => f.write_str(kind),
         }
     }
 }
@@ -85,7 +89,7 @@ impl FromStr for JobId {
         let parse = || {
             let (head, device) = text.split_once('/').map_or((text, None), |(h, d)| (h, Some(d)));
             let head = head.trim().to_ascii_lowercase();
-            let (kind, subject) = head.split_once('-')?;
+            let (kind, subject) = head.split_once('-').unwrap_or((head.as_str(), ""));
             let number = |prefix| subject.strip_prefix(prefix)?.parse().ok();
             let volume = number("v").map(VolumeId);
             let server = number("s").map(ServerId);
@@ -99,6 +103,7 @@ impl FromStr for JobId {
                 ("migration", None) => number("").map(Self::Migration),
                 ("drain", None) => server.map(Self::Drain),
                 ("drain", Some(device)) => Some(Self::DeviceDrain(server?, device.to_owned())),
+                ("rebuild", None) if subject.is_empty() => Some(Self::Rebuild),
                 _ => None,
             }
         };
@@ -115,6 +120,8 @@ named! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum Status {
         Running = "running",
+        /// A rebuild that is copying nothing, because it waits for a server.
+        Waiting = "waiting",
         Paused = "paused",
         /// A rollback or a live restore whose client is gone. It waits for an operator.
         Interrupted = "interrupted",
@@ -134,6 +141,7 @@ pub(crate) struct Job {
     /// At least `remaining`. The tracker raises it for jobs whose initial size is not recorded.
     pub(crate) total: u64,
     pub(crate) unit: &'static str,
+    /// A change of this text counts as progress, like a change of `remaining`.
     pub(crate) detail: String,
     /// A known cause that can keep the job from advancing.
     pub(crate) obstacle: Option<String>,

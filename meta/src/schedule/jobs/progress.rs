@@ -11,9 +11,11 @@ const BLOCKED_LIMIT: Millis = 30_000;
 /// The limit without an obstacle. It is long, because jobs queue for the same servers.
 const STALLED_LIMIT: Millis = 10 * 60_000;
 
+#[derive(Default)]
 struct Seen {
     total: u64,
     remaining: u64,
+    detail: String,
     advanced: Millis,
     /// The last time that the job advanced or had no obstacle.
     unblocked: Millis,
@@ -28,11 +30,13 @@ impl Tracker {
     pub(crate) fn observe(&mut self, jobs: &mut [Job], now: Millis) {
         let mut before = std::mem::take(&mut self.0);
         for job in jobs {
-            let new = Seen { total: 0, remaining: job.remaining, advanced: now, unblocked: now };
+            let new = Seen { advanced: now, unblocked: now, ..Seen::default() };
             let mut seen = before.remove(&job.id).unwrap_or(new);
             let is_active = matches!(job.status, Status::Running | Status::Cancelling);
-            if seen.remaining != job.remaining || job.is_waiting || !is_active {
+            let has_advanced = seen.remaining != job.remaining || seen.detail != job.detail;
+            if has_advanced || job.is_waiting || !is_active {
                 seen.remaining = job.remaining;
+                seen.detail.clone_from(&job.detail);
                 seen.advanced = now;
                 seen.unblocked = now;
             } else if job.obstacle.is_none() {

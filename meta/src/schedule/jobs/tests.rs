@@ -10,7 +10,7 @@ use crate::{
         erasure::Op,
         job::{self, JobSize},
     },
-    testing::{MIB, World, record, register, segment, volume},
+    testing::{MIB, World, member, record, register, segment, volume},
 };
 
 /// Runs `look` on a cluster in which each server has the given MiB available to jobs.
@@ -123,6 +123,36 @@ fn a_drain_needs_space_on_servers_that_do_not_already_hold_the_data() {
 }
 
 #[test]
+fn a_rebuild_waits_then_copies_and_is_never_stuck() {
+    let mut world = placed();
+    let mut tracker = Tracker::default();
+    let mut observe = |hour: u64, members: &[u64], learners: &[u64]| {
+        let learners = learners.iter().copied().map(member).collect();
+        world.state.put_segment(SegmentRecord { replicas: 3, learners, ..record(members) });
+        let mut listed = with_room(&world, &[100; 4], jobs);
+        tracker.observe(&mut listed, hour * 3_600_000);
+        listed.pop().map(|job| (job.status, job.remaining, job.total))
+    };
+    assert_eq!(observe(0, &[1], &[]), Some((Status::Waiting, 2, 2)));
+    assert_eq!(observe(1, &[1, 2], &[4]), Some((Status::Running, 1, 2)));
+    assert_eq!(observe(2, &[1, 2], &[4]), Some((Status::Running, 1, 2)));
+    assert_eq!(observe(3, &[1, 2, 4], &[]), None);
+    assert_eq!(observe(4, &[1, 2, 4], &[3]), None, "a move is no rebuild");
+}
+
+#[test]
+fn a_job_advances_when_only_its_detail_changes() {
+    let job = with_room(&thawing(), &[100; 6], jobs).remove(0);
+    let mut tracker = Tracker::default();
+    let statuses = [(0, "step 1"), (1, "step 2"), (2, "step 2")].map(|(hour, detail)| {
+        let mut jobs = [Job { detail: detail.to_owned(), ..job.clone() }];
+        tracker.observe(&mut jobs, hour * 3_600_000);
+        jobs[0].status
+    });
+    assert_eq!(statuses, [Status::Running, Status::Running, Status::Stuck]);
+}
+
+#[test]
 fn added_replicas_and_updates_need_room_where_they_go() {
     let world = placed();
     let admit = |room: [u64; 4]| {
@@ -220,7 +250,7 @@ proptest! {
     fn job_ids_round_trip(number: u64, device in ".{1,8}", text in ".{0,20}") {
         let (volume, server) = (VolumeId(number), ServerId(number));
         let of_volume = [JobId::Rollback, JobId::Flatten, JobId::Restore, JobId::Standby, JobId::Encode, JobId::Thaw];
-        let others = [JobId::Migration(number), JobId::Drain(server), JobId::DeviceDrain(server, device)];
+        let others = [JobId::Migration(number), JobId::Drain(server), JobId::DeviceDrain(server, device), JobId::Rebuild];
         for id in of_volume.map(|id| id(volume)).into_iter().chain(others) {
             prop_assert_eq!(id.to_string().parse(), Ok(id));
         }

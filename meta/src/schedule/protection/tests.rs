@@ -5,7 +5,7 @@ use super::{findings::lapses, *};
 use crate::{
     state::{
         apply::apply,
-        backup::LastBackup,
+        backup::{self, LastBackup},
         command::Proposal,
         failover,
         outcome::{Applied, Outcome},
@@ -236,6 +236,28 @@ fn pages_list_every_covered_volume_once_with_its_newest_intact_cut() {
         }
         assert_eq!(names, ["a", "db/1", "db/2", "m", "web/1", "z"]);
     }
+}
+
+#[test]
+fn repositories_that_policies_have_left_are_remembered_from_level_6_until_they_are_forgotten() {
+    let former = |site: &Site| {
+        Vec::from_iter(site.world.state.policies.protection.former_repositories.keys().cloned())
+    };
+    let leave = |level, addresses: &[String]| {
+        let mut site = Site { world: World::at_level(level, 1), now_ms: DAY };
+        for repository in addresses {
+            site.set("p", PolicySettings { repository: repository.clone(), ..hourly("db", 1) });
+        }
+        site.run(Command::Protection(Op::Delete { name: "p".into() })).unwrap();
+        site
+    };
+    let addresses: Vec<_> = (10..50).map(|number| format!("/backups/{number}")).collect();
+    assert!(former(&leave(feature_level::RELEASE_0_4, &addresses)).is_empty());
+    let mut site = leave(feature_level::RELEASE_0_5, &addresses);
+    assert_eq!(former(&site), addresses[8..], "the oldest are dropped");
+    let forget = backup::Op::Forget { location: addresses[8].clone(), program: None };
+    site.run(Command::Backup(forget)).unwrap();
+    assert_eq!(former(&site), addresses[9..]);
 }
 
 #[test]

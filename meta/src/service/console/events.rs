@@ -20,6 +20,7 @@ pub(super) async fn search_events(
 ) -> Reply<rpc::EventPage> {
     let page = Page::new(&page.unwrap_or_default(), COLUMNS)?;
     consensus.linearized().await?;
+    let page = page.with_hosts(&crate::service::hosts::names(consensus));
     blocking(consensus, move |consensus| {
         // Wording and sorting run without the lock on the state.
         let events = events_about(&consensus.view().state, &subject);

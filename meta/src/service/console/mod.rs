@@ -70,7 +70,11 @@ fn summarize(console: &Console) -> rpc::ClusterSummary {
         findings.volumes_with(severity).filter(|id| !state.index.trashed.contains(id)).count()
             as u64
     };
+    let last_backups = state.policies.backups.rows.values().filter_map(|row| row.last.as_ref());
     rpc::ClusterSummary {
+        cluster: state.cluster().map(|row| row.uuid.clone()).unwrap_or_default(),
+        last_backup_ms: last_backups.map(|last| last.finished_ms).max().unwrap_or_default(),
+        pending_decisions: state.pending_decisions().count() as u32,
         time_ms: console.consensus.wall_ms(),
         health: Some(rpc::HealthReport {
             groups: findings.groups(),

@@ -12,9 +12,24 @@ const LIMIT_MAX: usize = 200;
 /// Bounds the work per row.
 const WORDS_MAX: usize = 16;
 
+/// A word of a search, in lower case.
+struct Word {
+    text: String,
+    /// The ids of the servers whose host's name contains the word.
+    servers: Vec<String>,
+}
+
+impl Word {
+    fn occurs_in(&self, text: &str) -> bool {
+        let is_mentioned =
+            |id: &String| text.split(|c: char| !c.is_alphanumeric()).any(|part| part == id);
+        text.contains(&self.text) || self.servers.iter().any(is_mentioned)
+    }
+}
+
 /// A validated request.
 pub(super) struct Page {
-    words: Vec<String>,
+    words: Vec<Word>,
     pub(super) column: &'static str,
     descending: bool,
     offset: usize,
@@ -33,7 +48,8 @@ impl Page {
             let known = columns.join(", ");
             return Err(Rejected::invalid(format!("cannot sort by {sort:?}; use {known}")));
         };
-        let words: Vec<_> = request.query.split_whitespace().map(str::to_lowercase).collect();
+        let word = |text: &str| Word { text: text.to_lowercase(), servers: Vec::new() };
+        let words: Vec<_> = request.query.split_whitespace().map(word).collect();
         if words.len() > WORDS_MAX {
             return Err(Rejected::invalid(format!("a search may have at most {WORDS_MAX} words")));
         }
@@ -46,13 +62,23 @@ impl Page {
         Ok(Self { words, column, descending, offset, limit })
     }
 
+    /// Lets a host's name match the ids of its servers, beside which the console shows that name.
+    pub(super) fn with_hosts(mut self, hosts: &rpc::HostNames) -> Self {
+        for word in &mut self.words {
+            let named = hosts.current.iter().chain(&hosts.former);
+            let matching = named.filter(|(_, host)| host.to_lowercase().contains(&word.text));
+            word.servers = matching.map(|(id, _)| id.clone()).collect();
+        }
+        self
+    }
+
     /// Whether each word occurs in one of `texts`.
     pub(super) fn matches<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> bool {
         if self.words.is_empty() {
             return true;
         }
         let texts: Vec<_> = texts.into_iter().map(str::to_lowercase).collect();
-        self.words.iter().all(|word| texts.iter().any(|text| text.contains(word.as_str())))
+        self.words.iter().all(|word| texts.iter().any(|text| word.occurs_in(text)))
     }
 
     /// Sorts `rows` by `key`, with unknown keys last and equal keys in their given order, and returns the page.
@@ -94,6 +120,15 @@ mod tests {
         assert!(!page.matches(["prod/db"]));
         let unknown = rpc::PageRequest { sort: "colour".into(), ..Default::default() };
         assert!(Page::new(&unknown, &["name"]).is_err());
+    }
+
+    #[test]
+    fn a_hosts_name_matches_the_ids_of_its_servers() {
+        let current = [("s1".to_owned(), "Node7".to_owned())].into();
+        let page = page(&rpc::PageRequest { query: "node7".into(), ..Default::default() })
+            .with_hosts(&rpc::HostNames { current, ..Default::default() });
+        let texts = ["Removed s1.", "s1/d0", "s10 is down"];
+        assert_eq!(texts.map(|text| page.matches([text])), [true, true, false]);
     }
 
     #[test]

@@ -46,7 +46,11 @@ fn search(console: &Console, page: &Page) -> rpc::ProgramPage {
         attached.volumes.insert(attachment.volume);
         attached.instances.insert(attachment.holder.instance.as_str());
     }
-    let matching = programs.iter().filter(|&(&name, _)| !name.is_empty() && page.matches([name]));
+    let matching = programs.iter().filter(|&(&name, attached)| {
+        let volumes = attached.volumes.iter().map(|&id| state.volume_name(id));
+        let texts = std::iter::once(name).chain(volumes).chain(attached.instances.iter().copied());
+        !name.is_empty() && page.matches(texts)
+    });
     let (position, rows) = page.cut(matching.enumerate(), |&(rank, (&name, attached))| {
         let program = frame.and_then(|frame| frame.programs.get(name));
         match page.column {

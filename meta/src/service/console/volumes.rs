@@ -1,6 +1,7 @@
 //! Pages of volumes, and the details of one volume.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -13,10 +14,7 @@ use tidewater_proto::{
 use super::{Console, load_key, page::Page, targets};
 use crate::{
     consensus::Reply,
-    diagnosis::{
-        Finding, Findings,
-        checks::{backups, servers::volumes_on},
-    },
+    diagnosis::{Finding, Findings, checks::backups},
     health::standbys,
     service::{
         console::survey::{self, Stored},
@@ -55,6 +53,36 @@ impl Sources<'_> {
         self.stored.get(&id).copied().unwrap_or_default()
     }
 
+    /// The volume's health in a few words. The leader words it, so that a search finds the text that the console shows.
+    fn condition(&self, row: &VolumeRow) -> Cow<'static, str> {
+        let lacks_replica =
+            self.stored(row.id).replicas_up.is_some_and(|up| up < u32::from(row.replicas));
+        Cow::Borrowed(match self.findings.worst_of(row.id) {
+            // A silent server stays a member until the primary removes it, and only then is there a finding.
+            None if lacks_replica => "replica down",
+            None => "healthy",
+            Some(Finding::SegmentDegraded | Finding::BaseDegraded) => "degraded",
+            Some(Finding::SegmentInactive) => "I/O blocked",
+            Some(Finding::BaseUnreadable) => "data unreadable",
+            Some(Finding::NodeFull) => "server full",
+            Some(Finding::SloViolated) => "SLO violated",
+            Some(other) => return other.code().to_lowercase().replace('_', " ").into(),
+        })
+    }
+
+    fn matches(&self, page: &Page, row: &VolumeRow) -> bool {
+        let state = self.state;
+        let condition = self.condition(row);
+        let holders = state.attachments_of(row.id).map(|attachment| &attachment.holder);
+        let holders = holders.flat_map(|holder| [holder.program.as_str(), holder.host.as_str()]);
+        let marks = [
+            (!state.master_id(row.id).is_empty()).then_some("encrypted"),
+            state.jobs.live.contains(&row.id).then_some("restoring"),
+        ];
+        let texts = [row.name.as_str(), &condition].into_iter();
+        page.matches(texts.chain(holders).chain(marks.into_iter().flatten()))
+    }
+
     /// The sort key for any column but the name.
     fn key(&self, column: &str, id: VolumeId) -> Option<f64> {
         let state = self.state;
@@ -85,6 +113,7 @@ impl Sources<'_> {
             volume: Some(wire::volume(state, row)),
             severity: self.findings.severity_of(id).into(),
             code: self.findings.worst_of(id).map_or("", Finding::code).to_owned(),
+            condition: self.condition(row).into_owned(),
             used_bytes,
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,
@@ -112,13 +141,14 @@ fn search(console: &Console, page: &Page, unhealthy: bool, server: u64) -> rpc::
     let state = &console.consensus.view().state;
     let sources =
         Sources { console, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
-    let on_server = (server != 0).then(|| volumes_on(state, ServerId(server)));
-    let matching = state.index.names.iter().filter(|&(name, &id)| {
-        let programs = std::iter::once(id).flat_map(|id| state.attachments_of(id));
-        let programs = programs.map(|attachment| attachment.holder.program.as_str());
-        (!unhealthy || findings.severity_of(id) != rpc::Severity::Ok)
-            && on_server.as_ref().is_none_or(|ids| ids.binary_search(&id).is_ok())
-            && page.matches(std::iter::once(name.as_str()).chain(programs))
+    // A retired replica only awaits its deletion, and the server's count of replicas omits it too.
+    let on_server: Option<BTreeSet<_>> = (server != 0).then(|| {
+        state.replicated_on(ServerId(server)).map(|record| record.segment.volume).collect()
+    });
+    let matching = state.index.names.iter().filter(|&(_, id)| {
+        (!unhealthy || findings.severity_of(*id) != rpc::Severity::Ok)
+            && on_server.as_ref().is_none_or(|ids| ids.contains(id))
+            && state.volumes.get(id).is_some_and(|row| sources.matches(page, row))
     });
     let (position, rows) = page.cut(matching.enumerate(), |&(rank, (_, &id))| match page.column {
         "name" => Some(rank as f64),

@@ -33,6 +33,10 @@ pub(super) async fn get_host_names(
     if !request.allows_stale {
         consensus.linearized().await?;
     }
+    Ok(names(consensus))
+}
+
+pub(in crate::service) fn names(consensus: &Consensus) -> rpc::HostNames {
     let nodes = cluster::status(consensus).nodes;
     let state = &consensus.view().state;
     let labelled = state.servers.values().filter(|row| !row.topology.host.is_empty());
@@ -41,7 +45,7 @@ pub(super) async fn get_host_names(
         .iter()
         .filter_map(|node| Some((MetaId(node.id).to_string(), host_of(state, node)?.to_owned())));
     let former = state.hosts.former.iter().map(|(id, row)| (id.clone(), row.host.clone()));
-    Ok(rpc::HostNames { current: servers.chain(meta_nodes).collect(), former: former.collect() })
+    rpc::HostNames { current: servers.chain(meta_nodes).collect(), former: former.collect() }
 }
 
 pub(super) async fn list_hosts(

@@ -12,6 +12,7 @@ use tidewater_proto::{
 };
 use tonic::Request;
 
+pub(super) use self::list::names;
 use super::{Answer, answer, cluster, run_to_completion, unary_service};
 use crate::{
     consensus::{Consensus, Reply},

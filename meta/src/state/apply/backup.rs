@@ -135,7 +135,10 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
     let volumes: Vec<_> = rows.map(|(&id, _)| id).collect();
     let records = policy_records(state, location, program);
     let had_check = repository_checks::forget(step.state, location, program);
-    if schedules.is_empty() && volumes.is_empty() && records.is_empty() && !had_check {
+    let former = &mut step.state.policies.protection.former_repositories;
+    let was_former = program.is_none() && former.set(location.to_owned(), None);
+    if schedules.is_empty() && volumes.is_empty() && records.is_empty() && !had_check && !was_former
+    {
         return Err(Rejected::not_found(format!(
             "the cluster has recorded no schedule or expected backup at {location:?}"
         )));

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{ids::VolumeId, protection::KEPT_MAX, rpc::PolicySettings};
+use tidewater_proto::{
+    feature_level::RELEASE_0_5, ids::VolumeId, protection::KEPT_MAX, rpc::PolicySettings,
+};
 
 use super::{Step, events::Note, snapshot, volumes};
 use crate::state::{
@@ -16,6 +18,7 @@ use crate::state::{
 };
 
 const POLICIES_MAX: usize = 100;
+const FORMER_REPOSITORIES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 63;
 /// Limit on a policy's names and prefixes together, so that all policies fit into one reply.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
@@ -159,6 +162,7 @@ fn set(step: &mut Step<'_>, name: &str, settings: &PolicySettings, revision: u64
             row.timed_ms = former.timed_ms;
         }
         if old.repository != new.repository {
+            remember_repository(step, &old.repository);
             let unsaved_ms = (!new.repository.is_empty()).then_some(step.now_ms);
             replace_records(step, row.id, |record| {
                 Some(Record { backup: None, unsaved_ms, ..record })
@@ -172,11 +176,25 @@ fn set(step: &mut Step<'_>, name: &str, settings: &PolicySettings, revision: u64
 
 /// Deletes a policy. Volumes stay assigned to its name, so that a storage class's volumes are covered again if it is recreated.
 fn delete(step: &mut Step<'_>, name: &str) -> Outcome {
-    let id = step.state.policy_named(name)?.id;
+    let PolicyRow { id, settings, .. } = step.state.policy_named(name)?.clone();
     step.state.policies.protection.rows.remove(&name.to_owned());
+    remember_repository(step, &settings.repository);
     replace_records(step, id, |_| None);
     note(step, name, "deleted");
     Ok(Applied::Done)
+}
+
+/// Keeps the address of a repository that a policy stops using, so that the console still lists the backups there.
+fn remember_repository(step: &mut Step<'_>, address: &str) {
+    if address.is_empty() || step.state.feature_level() < RELEASE_0_5 {
+        return;
+    }
+    let former = &mut step.state.policies.protection.former_repositories;
+    former.insert(address.to_owned(), step.revision.0);
+    if former.len() > FORMER_REPOSITORIES_MAX {
+        let oldest = former.values().min().copied();
+        former.retain(|&revision| Some(revision) != oldest);
+    }
 }
 
 fn replace_records(step: &mut Step<'_>, policy: u64, change: impl Fn(Record) -> Option<Record>) {

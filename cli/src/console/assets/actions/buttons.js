@@ -8,7 +8,7 @@ import { isLoggedIn } from "./login.js";
 export const findAction = (id) => read("actions").value?.items.find((action) => action.id === id);
 
 /** @type {(action: Action) => boolean} */
-export const destroys = ({ fields }) => fields.some(({ kind }) => kind === "confirmation");
+export const destroys = ({ fields }) => fields.some(({ kind, required }) => kind === "confirmation" && required);
 
 /**
  * A refresh reuses elements, so the button holds its values as an attribute and not in a listener.

@@ -25,21 +25,25 @@ function control({ name, kind, required, hint }, value, choices) {
   return element("input", { ...text, type: "text", value });
 }
 
+/** @type {(subject: string) => string} */
+export const confirmationLabel = (subject) => `Type “${subject}” to confirm`;
+
 /** @type {(action: Action, preset: Preset) => Content} */
 export function drawFields({ fields }, { fixed = {}, current, suggested, choices }) {
   const open = fields.filter(({ name }) => !(name in fixed));
   /** @type {(field: Field) => HTMLElement} */
   const draw = (field) => {
-    const { name, kind, label, hint } = field;
-    const text = kind === "confirmation" ? `Type “${fixed[fields[0].name]}” to confirm` : label;
+    const { name, kind, label, hint, required } = field;
+    const text = kind === "confirmation" ? confirmationLabel(fixed[fields[0].name]) : label;
     // Options without a hint are short values, such as counts, which fit side by side.
     const width = kind === "option" && !hint ? "short" : "";
     return element(
       "div",
-      { class: `field ${kind} ${width}` },
+      { class: `field ${kind} ${width}`, hidden: kind === "confirmation" && !required && "" },
       element("label", { for: `field-${name}`, class: "name" }, text),
       control(field, suggested?.[name] ?? current?.[name] ?? "", choices?.[name]),
       hint && element("small", { id: `hint-${name}`, class: "note" }, hint),
+      kind === "repository" && element("div", { class: "service" }),
     );
   };
   /** @type {Field[][]} */
@@ -61,15 +65,25 @@ export function drawFields({ fields }, { fixed = {}, current, suggested, choices
 }
 
 /**
- * Omits the unchanged options, so that the command is short and keeps another admin's changes.
+ * Trims each line, unless the form was opened with it: an existing name may really end with a space.
+ * @type {(text: string, initial: string) => string}
+ */
+function trimLines(text, initial) {
+  const given = initial.split("\n");
+  const lines = text.split(/\r?\n/).map((line) => (given.includes(line) ? line : line.trim()));
+  return lines.filter(Boolean).join("\n");
+}
+
+/**
+ * Omits the unchanged options, so that the command is short.
  * @type {(action: Action, preset: Preset, form: HTMLFormElement) => Values}
  */
-export function readFields({ fields }, { fixed = {}, current }, form) {
+export function readFields({ fields }, { fixed = {}, current, suggested }, form) {
   const entered = new FormData(form);
   const values = { ...fixed };
   for (const { name, kind, required } of fields.filter(({ name }) => !(name in fixed))) {
     const text = `${entered.get(name) ?? ""}`;
-    const value = kind === "confirmation" || kind === "lines" ? text : text.trim();
+    const value = kind === "confirmation" ? text : trimLines(text, suggested?.[name] ?? current?.[name] ?? "");
     if (required || value !== (current?.[name] ?? "")) values[name] = value;
   }
   return values;

@@ -4,33 +4,34 @@ import { Disconnected, post, queryString } from "../api.js";
 import { commandText } from "../command.js";
 import { element } from "../dom.js";
 import { address } from "../route.js";
+import { serviceAdvice } from "../service.js";
 import { refresh } from "../store.js";
 import { destroys, findAction } from "./buttons.js";
 import { closeButton, dialog, notify, showDialog } from "./dialog.js";
-import { drawFields, readFields } from "./fields.js";
+import { readErrors } from "./errors.js";
+import { confirmationLabel, drawFields, readFields } from "./fields.js";
 
 const PREVIEW_DELAY_MS = 100;
-/** Ends the CLI's usage errors, and does not apply to a form. */
-const HELP_HINT = "For more information, try '--help'.";
 const UNKNOWN = "The action may still take effect; see Jobs and Events before you repeat it.";
-const UNIDENTIFIED = "error: the cluster did not answer when this form was opened\nNothing was changed; open it again.";
+const UNIDENTIFIED = "The cluster did not answer when this form was opened. Nothing was changed; open it again.";
 
 /** @type {(action: Action, values: Values, ids: Values | null, report: (text: string) => void) => Promise<Outcome>} */
-async function execute({ id }, values, ids, report) {
+async function execute(action, values, ids, report) {
   let command = "";
-  if (!ids) return { succeeded: false, command, stdout: "", stderr: UNIDENTIFIED };
+  if (!ids) return { succeeded: false, command, stdout: "", notes: "", error: UNIDENTIFIED };
   try {
-    const started = await post(`start/${id}?${queryString(ids)}`, values);
+    const started = await post(`start/${action.id}?${queryString(ids)}`, values);
     command = started.command;
     for (;;) {
-      const progress = await post(`await/${started.run}`);
-      if (progress.succeeded !== null) return { ...progress, command, stderr: progress.stderr.replace(HELP_HINT, "") };
-      report(progress.stderr);
+      const { succeeded, stdout, stderr } = await post(`await/${started.run}`);
+      const printed = readErrors(action, stderr);
+      if (succeeded !== null) return { succeeded, command, stdout, ...printed };
+      report(printed.notes);
     }
   } catch (error) {
     const isUnknown = command !== "" || error instanceof Disconnected;
-    const stderr = `error: ${/** @type {Error} */ (error).message}\n${isUnknown ? UNKNOWN : ""}`;
-    return { succeeded: false, command, stdout: "", stderr };
+    const text = `${/** @type {Error} */ (error).message}\n${isUnknown ? UNKNOWN : ""}`;
+    return { succeeded: false, command, stdout: "", notes: "", error: text };
   }
 }
 
@@ -52,7 +53,8 @@ class ActionForm {
     this.#action = action;
     this.#preset = preset;
     // A form that opens during an outage has only the names, which are not enough to destroy anything.
-    this.#ids = post(`identify/${action.id}`, preset.fixed).catch(() => (destroys(action) ? null : {}));
+    const identified = post(`identify/${action.id}`, preset.fixed).catch(() => (destroys(action) ? null : {}));
+    this.#ids = identified.then((ids) => ids && { ...ids, ...preset.ids });
     const style = `button primary ${destroys(action) ? "danger" : ""}`;
     this.#submit = element("button", { type: "submit", class: style }, action.title);
     const content = [
@@ -62,7 +64,11 @@ class ActionForm {
       element("div", { class: "buttons" }, this.#close, this.#submit),
     ];
     this.#form = /** @type {HTMLFormElement} */ (element("form", { class: "stack" }, content));
-    this.#form.addEventListener("input", () => this.#preview());
+    this.#form.addEventListener("input", ({ target }) => {
+      // The question was about other values.
+      if (target instanceof Element && !target.closest(".confirmation")) this.#ask(undefined);
+      this.#preview();
+    });
     this.#form.addEventListener("submit", (event) => {
       event.preventDefault();
       if (!this.#isRunning) this.#run();
@@ -79,6 +85,10 @@ class ActionForm {
     const values = readFields(this.#action, this.#preset, this.#form);
     this.#form.querySelector(".confirmation input")?.toggleAttribute("disabled", Boolean(values["dry-run"]));
     this.#submit.textContent = values["dry-run"] ? "Start dry run" : this.#action.title;
+    if (values.policy) {
+      const advice = serviceAdvice(values.policy, values.repo ?? this.#preset.current?.repo);
+      this.#form.querySelector(".service")?.replaceChildren(advice);
+    }
     clearTimeout(this.#previewTimer);
     const timer = setTimeout(async () => {
       await this.#ids;
@@ -87,6 +97,19 @@ class ActionForm {
       if (timer === this.#previewTimer) this.#command.firstElementChild?.replaceChildren(command);
     }, PREVIEW_DELAY_MS);
     this.#previewTimer = timer;
+  }
+
+  /** Shows the field that confirms a change of `subject`, or hides it again. @param {string | undefined} subject */
+  #ask(subject) {
+    const input = this.#form.querySelector(".confirmation input:not([required])");
+    if (!(input instanceof HTMLInputElement) || !input.parentElement) return;
+    if (!subject && !input.parentElement.hidden) this.#report("", "");
+    input.parentElement.hidden = !subject;
+    input.value = "";
+    this.#submit.classList.toggle("danger", Boolean(subject));
+    if (!subject) return;
+    input.labels?.[0].replaceChildren(confirmationLabel(subject));
+    input.focus();
   }
 
   /** @type {(tone: string, text: string) => void} */
@@ -109,13 +132,19 @@ class ActionForm {
     const progress = (/** @type {string} */ text) => this.#report("muted", `Running…\n${text}`);
     this.#setRunning(true);
     progress("");
-    const { succeeded, command, stdout, stderr } = await execute(this.#action, values, await this.#ids, progress);
+    const outcome = await execute(this.#action, values, await this.#ids, progress);
+    const { succeeded, command, stdout, notes, error, needsConfirmation } = outcome;
+    const messages = [notes, error].filter(Boolean).join("\n");
     this.#setRunning(false);
     refresh();
 
     const isShown = dialog.open && this.#form.isConnected;
+    if (isShown && needsConfirmation) {
+      this.#ask(values[this.#action.fields[0].name]);
+      return this.#report("warning", messages);
+    }
     if (isShown && (!succeeded || values["dry-run"])) {
-      return this.#report(succeeded ? "" : "bad", `${stdout}${stderr}` || "The command was killed.");
+      return this.#report(succeeded ? "" : "bad", `${stdout}${messages}` || "The command was killed.");
     }
     if (isShown) {
       dialog.close();
@@ -123,8 +152,8 @@ class ActionForm {
       // The name of a group is a pattern.
       if (page) location.hash = field && !values.group ? address(page, values[field]) : page;
     }
-    const tone = !succeeded ? "bad" : /^warning:/m.test(stderr) ? "warning" : "good";
-    notify(tone, `${succeeded ? "Done" : "Failed"}: ${this.#action.title}`, `${command}\n${stderr}`.trim());
+    const tone = !succeeded ? "bad" : /^warning:/m.test(notes) ? "warning" : "good";
+    notify(tone, `${succeeded ? "Done" : "Failed"}: ${this.#action.title}`, `${command}\n${messages}`.trim());
   }
 }
 

@@ -4,12 +4,11 @@ import { Forbidden, post, token } from "../api.js";
 import { command } from "../command.js";
 import { element } from "../dom.js";
 import { route } from "../route.js";
-import { answers, read } from "../store.js";
+import { answers } from "../store.js";
 import { note } from "../widgets.js";
 import { closeButton, dialog, notify, showDialog } from "./dialog.js";
 
 const DEFAULT_URL = "http://127.0.0.1:7480/";
-const DEFAULT_ENDPOINT = "127.0.0.1:7400";
 const NEEDS_HTTPS =
   "A login would travel in clear to this address. Start the console with --https-cert and --https-key, or use an SSH tunnel.";
 
@@ -62,11 +61,9 @@ export async function logOut() {
 
 export function explainLogin() {
   const url = `${location.origin}${location.pathname}`;
-  const endpoint = read("actions").value?.endpoint ?? DEFAULT_ENDPOINT;
-  const options = { ...(url !== DEFAULT_URL && { url }), ...(endpoint !== DEFAULT_ENDPOINT && { endpoint }) };
   const steps = [
     element("p", {}, "Run this command as an admin, and open the link that it prints."),
-    command("console login", [], options),
+    command("console login", [], url === DEFAULT_URL ? {} : { url }),
     note("On a host of the cluster, run it as root."),
   ];
   showDialog(

@@ -2,13 +2,25 @@
 
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
-import { bytes, clock, duration, MISSING, percent, servers, time } from "../format.js";
+import { clock, duration, percent, servers, time } from "../format.js";
 import { figureColumn, localList, textColumn } from "../list.js";
 import { address } from "../route.js";
+import { serverSpace, tierSpace } from "../space.js";
 import { read } from "../store.js";
-import { badge, empty, facts, heading, link, loaded, note, panel, serverLink, toned, volumeLink } from "../widgets.js";
+import {
+  badge,
+  empty,
+  facts,
+  heading,
+  loaded,
+  note,
+  panel,
+  serverLink,
+  toned,
+  volumeLink,
+  withCode,
+} from "../widgets.js";
 import { hasStarted, stateBadge } from "./decisions.js";
-import { spaceColumn } from "./servers.js";
 
 /** The utilisations at which the next colour starts. */
 const LEVELS = [0.05, 0.2, 0.4, 0.6, 0.8];
@@ -193,42 +205,6 @@ const moveList = (planned) =>
     ],
   });
 
-/** @type {(space: SpaceForecast) => Content} */
-export function fullIn({ name, timeToFullMs, growthBytesPerDay }) {
-  if (timeToFullMs == null)
-    return toned("muted", growthBytesPerDay == null ? "unknown, still learning" : "not growing");
-  const text = timeToFullMs === 0 ? "full now" : duration(timeToFullMs);
-  const groups = read("summary").value?.groups.filter(({ code }) => /_(FILLING|FULL)$/.test(code));
-  const isReported = groups?.some(({ findings }) =>
-    findings.some(({ subject }) => subject === "cluster" || subject.split(" ").includes(name)),
-  );
-  return isReported ? toned("warning", text) : text;
-}
-
-/** @type {(id: string, title: string, rows: SpaceForecast[]) => Content} */
-const spaceList = (id, title, rows) =>
-  localList(rows, {
-    id,
-    order: "full",
-    limit: 10,
-    brief: rows.length <= 10,
-    empty: "No server has reported its space yet.",
-    columns: [
-      textColumn(
-        title,
-        (row) => row.name,
-        (row) => (row.scope === "server" ? link(row.name, "servers", row.name) : row.name),
-      ),
-      spaceColumn((row) => row),
-      figureColumn(
-        "Growth",
-        (row) => row.growthBytesPerDay,
-        (growth) => (growth == null ? MISSING : `${bytes(growth)}/day`),
-      ),
-      { title: "Full in", sort: "full", key: (row) => row.timeToFullMs, cell: fullIn },
-    ],
-  });
-
 /** @type {(planner: Planner) => Content} */
 const plannerState = ({ mode, reactOnly, intervalMs, volumesTracked, volumesWithRhythm, waitingFor }) => [
   facts(
@@ -242,27 +218,12 @@ const plannerState = ({ mode, reactOnly, intervalMs, volumesTracked, volumesWith
     },
     "inline",
   ),
-  waitingFor.map((text) =>
-    note(
-      "Waiting for ",
-      text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part)),
-      ".",
-    ),
-  ),
+  waitingFor.map((text) => note("Waiting for ", withCode(text), ".")),
 ];
 
 /** @type {(summary: Summary) => Content} */
 export function forecast({ timeMs }) {
-  const [all, space] = [moves(timeMs), read("space")];
-  /** @type {(scope: string, title: string) => Content} */
-  const spaceOf = (scope, title) =>
-    loaded(space, ({ items }) =>
-      spaceList(
-        `${scope}-space`,
-        title,
-        items.filter((row) => row.scope === scope),
-      ),
-    );
+  const all = moves(timeMs);
   return [
     heading("Forecast"),
     panel(
@@ -281,10 +242,12 @@ export function forecast({ timeMs }) {
       panel(
         "Time until each tier is full",
         undefined,
-        spaceOf("tier", "Tier"),
-        note("A server counts toward the tier of its fastest device. The trend needs 30 hours of history."),
+        tierSpace(),
+        note(
+          "A server counts toward the tier of its fastest device, and a draining one adds no capacity. The trend needs 30 hours of history.",
+        ),
       ),
-      panel("Time until each server is full", undefined, spaceOf("server", "Server")),
+      panel("Time until each server is full", undefined, serverSpace()),
     ),
     panel("Planner", undefined, loaded(read("planner"), plannerState)),
     actions({

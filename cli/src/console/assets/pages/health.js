@@ -1,42 +1,38 @@
 // The health banner, and the findings with the command that helps next.
 
-import { command } from "../command.js";
+import { command, commandText } from "../command.js";
 import { element } from "../dom.js";
 import { duration, number, plural } from "../format.js";
 import { withHosts } from "../hosts.js";
 import { localList, textColumn } from "../list.js";
-import { badge, heading, link, more, note, panel, volumeLink } from "../widgets.js";
+import { repositoryOptions } from "../service.js";
+import { isStale } from "../store.js";
+import { badge, empty, heading, link, more, note, panel, withCode } from "../widgets.js";
 
 /** A survey of this age or more is pointed out. */
 const AGE_SHOWN_MS = 5000;
-const BANNER_CODES_MAX = 3;
 
-/** Codes whose subject is a volume, one of its segments, or one of its snapshots. */
-const OF_SEGMENT = /^(SEGMENT_|BASE_|DATA_UNREADABLE)/;
-const OF_SNAPSHOT = /^SNAPSHOT_INCOMPLETE/;
-const OF_VOLUME = /^(BACKUP_|BOTH_|ERASURE_|HOLDER_|MOUNT_|ROLLBACK_|SLO_|SNAPSHOT_|TIER_POLICY)/;
-
-/** @type {Record<string, string>} */
-const LABELS = {
-  SEGMENT_DEGRADED: "degraded",
-  BASE_DEGRADED: "degraded",
-  SEGMENT_INACTIVE: "I/O blocked",
-  BASE_UNREADABLE: "data unreadable",
-  NODE_FULL: "server full",
-  SLO_VIOLATED: "SLO violated",
-};
+/** Codes whose subject is one of a volume's segments, or whose remedy needs the volume's map. */
+const OF_SEGMENT = /^(SEGMENT_|BASE_|DATA_UNREADABLE|REPLICA_DIVERGED|REQUEST_STUCK)/;
 
 /** @type {(severity: string) => Tone} */
 const toneOf = (severity) => (severity === "error" ? "bad" : "warning");
 
 /** @type {(row: VolumeRow) => HTMLElement} */
-export function healthBadge({ health, code, replicas, replicasUp }) {
-  if (!health) return badge("muted", "unknown");
-  // A silent server stays a member until the primary removes it, and only then is there a finding.
-  if (health === "ok" && (replicasUp ?? replicas) < replicas) return badge("warning", "replica down");
-  if (health === "ok") return badge("good", "healthy");
-  return badge(toneOf(health), code ? (LABELS[code] ?? code.toLowerCase().replaceAll("_", " ")) : health);
+export function healthBadge({ health, condition }) {
+  if (!health || isStale()) return badge("muted", "unknown");
+  return badge(condition === "healthy" ? "good" : toneOf(health), condition || health);
 }
+
+/** A group's findings, with one for each volume. @type {(group: Group) => Problem[]} */
+const problemsOf = (group) =>
+  (group.summaries?.length
+    ? group.summaries
+    : group.findings.map((one) => ({ ...one, label: one.subject, count: 1 }))
+  ).map((finding) => ({ ...finding, group }));
+
+/** @type {(problem: Problem) => string} */
+const subjectText = ({ label, group }) => (group.isAboutVolume ? label : withHosts(label));
 
 /** @type {(summary: Summary) => HTMLElement} */
 export function banner({ groups, servers, serversAlive, volumesError, volumesWarning, healthAgeMs }) {
@@ -57,50 +53,65 @@ export function banner({ groups, servers, serversAlive, volumesError, volumesWar
     volumesError > 0 && `${plural(volumesError, "volume")} with errors`,
     volumesWarning > 0 && `${plural(volumesWarning, "volume")} with warnings`,
   ];
-  const codes = [
-    ...groups.slice(0, BANNER_CODES_MAX).map(({ code, total }) => (total > 1 ? `${code} ×${number(total)}` : code)),
-    groups.length > BANNER_CODES_MAX && `and ${groups.length - BANNER_CODES_MAX} more`,
-  ];
+  const [first] = problemsOf(groups[0]);
+  const others = groups.reduce((sum, { total }) => sum + total, 0) - (first?.count ?? 0);
+  const worst = first && `${subjectText(first)}: ${withHosts(first.message)} (${first.group.code})`;
   return shown(
     isError ? "bad" : "warning",
     isError ? "Error" : "Warning",
-    [impact, codes],
+    [impact, [worst, others > 0 && `and ${plural(others, "more problem")}`]],
     more("#health", "Show problems"),
   );
 }
 
-/**
- * A link to the object of a finding, and the command that shows or resolves its problem.
- * @type {(finding: Finding & { code: string, label: string }) => [Content, HTMLElement]}
- */
-function pointers({ code, subject, label, message }) {
-  const server = /^(NODE_|DEVICE_|DRAIN_|SERVER_|DIRECTORY_)/.test(code) && subject.match(/^s\d+/)?.[0];
-  if (server) return [link(withHosts(subject), "servers", server), command("node show", [server])];
-  if (code === "PROGRAM_PAUSED") return [link(subject, "programs", subject), command("program resume", [subject])];
-  if (code.startsWith("ISCSI_")) {
-    return [link(subject, "programs", subject), command("iscsi show", [subject.replace(/^iscsi\//, "")])];
-  }
-  if (code.startsWith("PROGRAM_")) return [link(subject, "programs", subject), command("program show", [subject])];
-  if (message.endsWith("is in the trash")) return [label, command("volume trash list")];
-  if (OF_SEGMENT.test(code)) {
-    const volume = subject.replace(/#\d+$/, "");
-    return [link(label, "volumes", volume), command("volume map", [volume])];
-  }
-  if (OF_SNAPSHOT.test(code)) {
-    return [link(subject, "volumes", subject.replace(/@[^@]*$/, "")), command("snapshot delete", [subject])];
-  }
-  if (code === "BACKUP_DAMAGED")
-    return [link(subject, "backups", ""), command("backup verify", [], { repo: "LOCATION" })];
-  if (code === "BACKUP_OVERDUE")
-    return [volumeLink(subject), command("backup create", [subject], { repo: "LOCATION" })];
-  if (code.startsWith("STANDBY_")) return [volumeLink(subject), command("standby list")];
-  if (OF_VOLUME.test(code)) return [volumeLink(subject), command("volume show", [subject])];
-  if (code.endsWith("_FILLING")) return [subject, command("predict space")];
-  if (code.startsWith("META_")) return [withHosts(subject), command("cluster members")];
-  if (code.startsWith("HOST_")) return [subject, command("host list")];
-  if (code === "JOB_STUCK") return [subject, command("job list")];
-  return [withHosts(subject), command(code === "REPAIR_BLOCKED" ? "node list" : "health")];
+/** @type {(summary: Summary) => Content} */
+export function approvalBanner({ pendingDecisions: count }) {
+  if (!count) return undefined;
+  const text = `${plural(count, "decision")} of the planner ${count === 1 ? "awaits" : "await"} approval.`;
+  const content = [element("strong", {}, "Approval"), element("span", {}, text), more("#decisions", "Show decisions")];
+  return element("div", { class: "banner active", "data-key": "approval" }, content);
 }
+
+/** @type {(problem: Problem) => boolean} */
+const isInTrash = ({ message }) => message.endsWith("is in the trash");
+
+/** @type {(problem: Problem) => string} */
+function volumeOf({ subject, group }) {
+  if (OF_SEGMENT.test(group.code)) return subject.replace(/#\d+$/, "");
+  return group.code === "SNAPSHOT_INCOMPLETE" ? subject.replace(/@[^@]*$/, "") : subject;
+}
+
+/** @type {(problem: Problem) => Content} */
+function subjectLink(problem) {
+  const { subject, group } = problem;
+  const text = subjectText(problem);
+  if (group.code === "JOB_STUCK") return link(text, "jobs", "");
+  if (group.code === "BACKUP_DAMAGED") return link(text, "backups", "");
+  if (group.isAboutVolume) return isInTrash(problem) ? text : link(text, "volumes", volumeOf(problem));
+  if (/^(PROGRAM|ISCSI)_/.test(group.code)) return link(subject, "programs", subject);
+  const server = subject.match(/^s\d+(?=\/|$)/)?.[0];
+  return server ? link(text, "servers", server) : text;
+}
+
+/** The command that resolves a problem, or shows more than the console does. @type {(problem: Problem) => Content} */
+function nextCommand(problem) {
+  const { subject, group } = problem;
+  const { code } = group;
+  if (isInTrash(problem)) return command("volume trash list");
+  if (OF_SEGMENT.test(code)) return command("volume map", [volumeOf(problem)]);
+  if (code === "NODE_DOWN") return commandText("systemctl restart tidewater-chunkserver");
+  if (code === "PROGRAM_PAUSED") return command("program resume", [subject]);
+  if (code.startsWith("PROGRAM_")) return command("program show", [subject]);
+  if (code.startsWith("ISCSI_")) return command("iscsi show", [subject.replace(/^iscsi\//, "")]);
+  if (code === "SNAPSHOT_INCOMPLETE") return command("snapshot delete", [subject]);
+  if (code === "BACKUP_DAMAGED") return command("backup verify", [], repositoryOptions(subject));
+  if (code === "BACKUP_OVERDUE") return command("backup create", [subject], { repo: "LOCATION" });
+  if (code.startsWith("STANDBY_")) return command("standby list");
+  return /^(HOLDER_DEAD|MOUNT_LOST|SNAPSHOT_RETENTION_BLOCKED)$/.test(code) && command("attach list");
+}
+
+/** @type {(problem: Problem) => Content} */
+const nextStep = (problem) => [element("p", {}, withCode(problem.group.remedy ?? "")), nextCommand(problem)];
 
 /**
  * @param {Group[]} groups
@@ -108,11 +119,10 @@ function pointers({ code, subject, label, message }) {
  * @returns {Content}
  */
 export function findingList(groups, each) {
-  const parts = groups.map(({ code, severity, total, findings, summaries }) => {
-    const all = summaries?.length ? summaries : findings.map((one) => ({ ...one, label: one.subject, count: 1 }));
-    const shown = all.slice(0, each);
-    const omitted = shown.reduce((left, { count }) => left - count, total);
-    return { omitted, rows: shown.map((finding) => ({ code, severity, others: each ? omitted : 0, ...finding })) };
+  const parts = groups.map((group) => {
+    const shown = problemsOf(group).slice(0, each);
+    const omitted = shown.reduce((left, { count }) => left - count, group.total);
+    return { omitted, rows: shown.map((problem) => ({ ...problem, others: each ? omitted : 0 })) };
   });
   const rows = parts.flatMap((part) => part.rows);
   const unlisted = parts.reduce((sum, { omitted }) => sum + omitted, 0);
@@ -124,17 +134,17 @@ export function findingList(groups, each) {
     columns: [
       textColumn(
         "Severity",
-        (row) => row.severity,
-        (row) => badge(toneOf(row.severity), row.severity),
+        (row) => row.group.severity,
+        (row) => badge(toneOf(row.group.severity), row.group.severity),
       ),
-      textColumn("Code", (row) => row.code),
+      textColumn("Code", (row) => row.group.code),
       textColumn(
         "Subject",
         (row) => row.subject,
-        (row) => [pointers(row)[0], row.others > 0 && ` and ${number(row.others)} more`],
+        (row) => [subjectLink(row), row.others > 0 && ` and ${number(row.others)} more`],
       ),
       { ...textColumn("Problem", (row) => withHosts(row.message)), style: "prose" },
-      { title: "Next step", cell: (row) => pointers(row)[1] },
+      { title: "Next step", style: "remedy", cell: nextStep },
     ],
   });
   return [
@@ -148,5 +158,11 @@ export function findingList(groups, each) {
 /** @type {(summary: Summary) => Content} */
 export const health = ({ groups }) => [
   heading("Health"),
-  panel("Problems", more("#volumes?show=unhealthy", "Affected volumes"), findingList(groups)),
+  panel(
+    "Problems",
+    more("#volumes?show=unhealthy", "Affected volumes"),
+    groups.length === 0 && isStale()
+      ? empty("Health is unknown until the cluster answers again.")
+      : findingList(groups),
+  ),
 ];

@@ -14,6 +14,9 @@ function progress({ done, total, unit }) {
   return meter(done / total, text);
 }
 
+/** @type {(job: Job) => boolean} */
+const canCancel = ({ kind }) => kind !== "rebuild";
+
 /** @type {(brief: boolean) => Content} */
 export function jobList(brief) {
   /** @type {Column<Job>[]} */
@@ -28,8 +31,10 @@ export function jobList(brief) {
     { title: "Progress", sort: "progress", key: (job) => (job.total ? job.done / job.total : null), cell: progress },
     { title: "Started", sort: "started", key: (job) => job.started, cell: (job) => time(job.started) },
     { ...textColumn("Detail", (job) => job.detail), style: "prose" },
-    { title: "To cancel", cell: (job) => command("job cancel", [job.id]) },
-    ...actionColumn((/** @type {Job} */ { id }) => actionButton("Cancel", "job-cancel", { fixed: { id } })),
+    { title: "To cancel", cell: (job) => canCancel(job) && command("job cancel", [job.id]) },
+    ...actionColumn(
+      (/** @type {Job} */ job) => canCancel(job) && actionButton("Cancel", "job-cancel", { fixed: { id: job.id } }),
+    ),
   ];
   const options = brief ? { brief, limit: 6, columns: columns.slice(0, 4) } : { columns };
   return loaded(read("jobs"), ({ items }) =>

@@ -3,16 +3,16 @@
 import { loginButton } from "../actions/login.js";
 import { bytes, MISSING, number, percent, plural } from "../format.js";
 import { withHosts } from "../hosts.js";
-import { localList, remoteList, textColumn } from "../list.js";
+import { remoteList } from "../list.js";
 import { loadPanel } from "../load.js";
-import { read } from "../store.js";
+import { pooledSpace, tierSpace } from "../space.js";
+import { isStale, read } from "../store.js";
 import { columns, empty, figure, heading, loaded, more, panel, tiles, toned } from "../widgets.js";
 import { eventList } from "./events.js";
-import { fullIn } from "./forecast.js";
 import { findingList } from "./health.js";
 import { jobList } from "./jobs.js";
 import { standbyList } from "./programs.js";
-import { addServer, spaceColumn, spaceOf } from "./servers.js";
+import { addServer } from "./servers.js";
 import { BRIEF_COLUMNS, createButton, createVolume } from "./volumes.js";
 
 const ROWS = 5;
@@ -23,7 +23,7 @@ function totals({ servers, serversAlive, serverLoads, volumes, volumesError, vol
   const state =
     affected > 0 ? toned(volumesError ? "bad" : "warning", `${number(affected)} with problems`) : "all healthy";
   const nodes = read("nodes").value?.items;
-  const space = nodes?.length ? spaceOf(nodes.flatMap(({ devices }) => devices)) : undefined;
+  const space = nodes?.length ? pooledSpace(nodes) : undefined;
   const [busiest] = serverLoads
     .filter(({ utilization }) => utilization != null)
     .toSorted((a, b) => (b.utilization ?? 0) - (a.utilization ?? 0));
@@ -32,34 +32,12 @@ function totals({ servers, serversAlive, serverLoads, volumes, volumesError, vol
       `${serversAlive} of ${servers} up`,
       serversAlive < servers && toned("bad", `${plural(servers - serversAlive, "server")} down`),
     ),
-    Volumes: figure(number(volumes), volumes > 0 && state),
+    Volumes: figure(number(volumes), volumes > 0 && !isStale() && state),
     "Space used": figure(bytes(space?.usedBytes), space && `of ${bytes(space.capacityBytes)}, counting all replicas`),
     "Highest utilisation": figure(
       busiest ? percent(busiest.utilization) : MISSING,
       busiest && withHosts(`on s${busiest.server}`),
     ),
-  });
-}
-
-/** @type {(servers: Server[]) => Content} */
-function tierList(servers) {
-  const devices = servers.flatMap((server) => server.devices).filter(({ failed }) => !failed);
-  const forecasts = read("space").value?.items.filter(({ scope }) => scope === "tier");
-  const tiers = [...new Set(devices.map(({ tier }) => tier))].map((name) => ({
-    name,
-    forecast: forecasts?.find((forecast) => forecast.name === name),
-    ...spaceOf(devices.filter(({ tier }) => tier === name)),
-  }));
-  return localList(tiers, {
-    id: "tiers",
-    order: "tier",
-    brief: true,
-    empty: "No device is in service.",
-    columns: [
-      textColumn("Tier", (row) => row.name),
-      spaceColumn((row) => row),
-      { title: "Full in", cell: ({ forecast }) => (forecast ? fullIn(forecast) : MISSING) },
-    ],
   });
 }
 
@@ -94,11 +72,7 @@ export function overview(summary) {
     columns(
       "use",
       panel("Busiest volumes", more("#volumes?volumes.sort=-iops", "All volumes"), busiest),
-      panel(
-        "Capacity",
-        more("#forecast", "Forecast"),
-        loaded(read("nodes"), ({ items }) => tierList(items)),
-      ),
+      panel("Capacity", more("#forecast", "Forecast"), tierSpace()),
     ),
     columns(
       "work",

@@ -4,8 +4,9 @@ import { actionButton, actionColumn, buttons } from "../actions/buttons.js";
 import { actions, command } from "../command.js";
 import { time } from "../format.js";
 import { figureColumn, localList, textColumn } from "../list.js";
+import { serviceAdvice, unusedPolicyName } from "../service.js";
 import { read } from "../store.js";
-import { heading, joined, loaded, note, panel, toned, volumeLink } from "../widgets.js";
+import { heading, joined, loaded, panel, toned, volumeLink } from "../widgets.js";
 
 const PERIODS = ["last", "hourly", "daily", "weekly", "monthly"];
 const SELECTORS_SHOWN = 5;
@@ -16,11 +17,8 @@ const policyNames = () => read("policies").value?.items.map(({ name }) => name) 
 
 /** Suggests a complete policy, so that one click accepts it. @type {(text: string, volume: string, style: string) => Content} */
 function createButton(text, volume, style) {
-  const taken = policyNames();
-  let policy = "standard";
-  for (let number = 2; taken.includes(policy); number++) policy = `standard-${number}`;
   const suggested = {
-    policy,
+    policy: unusedPolicyName(),
     volume,
     schedule: "1h",
     "time-zone": Intl.DateTimeFormat().resolvedOptions().timeZone,
@@ -57,8 +55,13 @@ function selectors({ form, missingVolumes }) {
 }
 
 /** @type {(policy: Policy) => Content} */
-const policyButtons = ({ name, form }) => [
-  actionButton("Edit", "policy-set", { fixed: { policy: name }, current: form, choices: repositoryChoices() }),
+const policyButtons = ({ name, form, revision }) => [
+  actionButton("Edit", "policy-set", {
+    fixed: { policy: name },
+    ids: { revision: `${revision}` },
+    current: form,
+    choices: repositoryChoices(),
+  }),
   actionButton("Delete", "policy-delete", { fixed: { policy: name } }, "danger"),
 ];
 
@@ -75,8 +78,8 @@ const policyList = (policies, empty) =>
         style: "prose",
       },
       figureColumn("Volumes", (policy) => policy.volumes),
-      textColumn("Schedule", schedule),
-      textColumn("Snapshots", ({ form }) => retention(form, "keep")),
+      { ...textColumn("Schedule", schedule), style: "wraps" },
+      { ...textColumn("Snapshots", ({ form }) => retention(form, "keep")), style: "wraps" },
       { ...textColumn("Backups", backups), style: "prose" },
       { title: "Next", sort: "next", key: (policy) => policy.nextMs, cell: (policy) => time(policy.nextMs) },
       ...actionColumn(policyButtons),
@@ -99,6 +102,12 @@ export function protection(volume) {
   );
 }
 
+/** One service serves all the policies of a repository. @type {(policies: Policy[]) => Content} */
+function services(policies) {
+  const byRepository = new Map(policies.filter(({ form }) => form.repo).map(({ name, form }) => [form.repo, name]));
+  return [...byRepository].map(([address, policy]) => serviceAdvice(policy, address));
+}
+
 /** @type {() => Content} */
 export const policies = () => [
   heading("Policies", buttons(createButton("Create policy", "", "primary"))),
@@ -107,8 +116,7 @@ export const policies = () => [
     undefined,
     loaded(read("policies"), ({ items }) => [
       policyList(items, "There are no policies. A policy takes snapshots and backups of its volumes on a schedule."),
-      items.some(({ form }) => form.repo) &&
-        note("As root on one host, start the backup service: ", command("policy set", ["NAME"], { repo: "LOCATION" })),
+      services(items),
     ]),
   ),
   actions({

@@ -1,13 +1,27 @@
 // Hosts, chunkservers and meta nodes.
 
 import { actionButton, actionColumn } from "../actions/buttons.js";
-import { actions, command } from "../command.js";
+import { actions, command, commandText } from "../command.js";
 import { bytes, MISSING, number, percent, place } from "../format.js";
 import { withHosts } from "../hosts.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns, loadPanel } from "../load.js";
+import { spaceColumn, spaceOf } from "../space.js";
 import { read } from "../store.js";
-import { badge, empty, figure, heading, loaded, meter, note, panel, pressure, serverLink, tiles } from "../widgets.js";
+import {
+  badge,
+  empty,
+  figure,
+  heading,
+  loaded,
+  meter,
+  note,
+  panel,
+  pressure,
+  serverLink,
+  tiles,
+  toned,
+} from "../widgets.js";
 import { eventList } from "./events.js";
 import { findingList } from "./health.js";
 import { COLUMNS } from "./volumes.js";
@@ -21,26 +35,20 @@ function state(server) {
 /** @type {(server: Server) => HTMLElement} */
 const stateBadge = (server) => badge(state(server) === "up" ? "good" : server.alive ? "warning" : "bad", state(server));
 
-/** @type {(devices: Device[]) => Space} */
-export function spaceOf(devices) {
-  const working = devices.filter((device) => !device.failed);
-  return {
-    usedBytes: working.reduce((sum, device) => sum + device.usedBytes, 0),
-    capacityBytes: working.reduce((sum, device) => sum + device.capacityBytes, 0),
-  };
+/** @type {(disks: Disk[]) => Content} */
+function diskHealth(disks) {
+  const failing = disks.filter(({ health }) => health === "failing").length;
+  if (failing > 0) return badge("warning", disks.length > 1 ? `${failing} of ${disks.length} failing` : "failing");
+  const isGood = disks.length > 0 && disks.every(({ health }) => health === "good");
+  return isGood ? badge("good", "good") : toned("muted", "unknown");
 }
 
-/** @type {(space: Space) => number} */
-const share = ({ usedBytes, capacityBytes }) => usedBytes / (capacityBytes || 1);
-
-/** @type {<T>(of: (row: T) => Space) => Column<T>} */
-export const spaceColumn = (of) => ({
-  title: "Space used",
-  sort: "space",
-  key: (row) => share(of(row)),
-  cell: (row) =>
-    meter(share(of(row)), `${bytes(of(row).usedBytes)} of ${bytes(of(row).capacityBytes)}`, pressure(share(of(row)))),
-});
+/** Several devices may share a disk. @type {(server: Server) => Content} */
+function serverDisks({ devices }) {
+  const failed = devices.filter((device) => device.failed).length;
+  const disks = new Map(devices.flatMap((device) => device.disks).map((disk) => [disk.node, disk]));
+  return failed > 0 ? badge("bad", `${failed} failed`) : diskHealth([...disks.values()]);
+}
 
 /** @type {(summary: Summary, servers: Server[]) => (Server & Partial<ServerLoad>)[]} */
 function withLoad({ serverLoads }, servers) {
@@ -48,7 +56,8 @@ function withLoad({ serverLoads }, servers) {
   return servers.map((server) => ({ ...server, ...loads.get(server.id) }));
 }
 
-export const addServer = () => command("chunkserver run", [], { "data-dir": "DIRECTORY", meta: "ENDPOINT" });
+export const addServer = () =>
+  commandText(`tidewater chunkserver run --data-dir DIRECTORY --meta ${read("actions").value?.endpoint ?? "ENDPOINT"}`);
 
 /** @type {(summary: Summary, nodes: Server[]) => Content} */
 const serverList = (summary, nodes) =>
@@ -74,7 +83,8 @@ const serverList = (summary, nodes) =>
       ...loadColumns(),
       figureColumn("Replicas", (row) => row.segments),
       figureColumn("Primaries", (row) => row.primaries),
-      spaceColumn((row) => spaceOf(row.devices)),
+      spaceColumn((row) => spaceOf(row)),
+      { title: "Disks", cell: serverDisks },
     ],
   });
 
@@ -156,9 +166,8 @@ const diskColumn = (title, of) =>
   textColumn(title, (device) => device.disks.map((disk) => of(disk) || MISSING).join(", ") || MISSING);
 
 /** @type {(device: Device, alive: boolean) => HTMLElement} */
-function deviceBadge({ failed, disks }, alive) {
+function deviceBadge({ failed }, alive) {
   if (failed) return badge("bad", "failed");
-  if (disks.some(({ health }) => health === "failing")) return badge("warning", "failing");
   return alive ? badge("good", "in service") : badge("muted", "unknown");
 }
 
@@ -174,9 +183,10 @@ const deviceList = ({ id, devices, alive }) =>
       textColumn("Tier", (device) => device.tier),
       { title: "State", cell: (device) => deviceBadge(device, alive) },
       spaceColumn((device) => device),
-      textColumn("Path", (device) => device.path ?? MISSING),
+      { ...textColumn("Path", (device) => device.path ?? MISSING), style: "wraps" },
       diskColumn("Model", (disk) => disk.model),
       diskColumn("Serial number", (disk) => disk.serial),
+      { title: "Disk health", cell: (device) => diskHealth(device.disks) },
       diskColumn("Wear", ({ wearPercent }) => (wearPercent == null ? "" : percent(wearPercent / 100))),
       { title: "To empty", cell: (device) => command("device drain", [`s${id}`, device.name]) },
     ],
@@ -192,7 +202,7 @@ export function server(summary, name) {
     const findings = group.findings.filter(({ subject }) => subject.split("/")[0] === name);
     return { ...group, findings, summaries: [], total: findings.length };
   });
-  const space = spaceOf(found.devices);
+  const space = spaceOf(found);
   const volumes = remoteList(
     "volume-page",
     { server: found.id },

@@ -42,18 +42,20 @@ const snapshotList = ({ name, encrypted }, snapshots) =>
     limit: 10,
     empty: "The volume has no snapshots. Take one to clone the volume, or to roll it back later.",
     columns: [
-      { ...textColumn("Snapshot", (one) => one.name), style: "name" },
+      { ...textColumn("Snapshot", (one) => one.name), style: "prose" },
       { title: "Taken", sort: "taken", key: (one) => Date.parse(one.created), cell: (one) => time(one.created) },
       textColumn(
         "State",
         (one) => one.state,
         (one) => badge(one.state === "ready" ? "good" : "warning", one.state),
       ),
-      textColumn("By", (one) => (one.policy ? `policy ${one.policy}` : one.scheduled ? "schedule" : "request")),
-      { ...textColumn("Clones", (one) => one.clones.join(" "), cloneLinks), style: "prose" },
+      {
+        ...textColumn("By", (one) => (one.policy ? `policy ${one.policy}` : one.scheduled ? "schedule" : "request")),
+        style: "wraps",
+      },
+      { ...textColumn("Clones", (one) => one.clones.join(" "), cloneLinks), style: "wraps" },
       {
         title: "To get a file back",
-        style: "wrapped",
         cell: (one) =>
           command("snapshot mount", [`${name}@${one.name}`, MOUNT_POINT], encrypted ? { "key-file": "FILE" } : {}),
       },

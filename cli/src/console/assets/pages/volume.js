@@ -31,6 +31,7 @@ import { findingList, healthBadge } from "./health.js";
 import { migrationList } from "./jobs.js";
 import { protection } from "./policies.js";
 import { objective } from "./programs.js";
+import { restoreBadge, restorePanel } from "./restore.js";
 import { snapshotButton, snapshotPanel } from "./snapshots.js";
 import { lastBackup, replicas } from "./volumes.js";
 
@@ -280,7 +281,7 @@ export function volume(summary, name) {
         ? "by policy"
         : "no schedule";
     return [
-      heading(name, healthBadge(row), volumeButtons(detail)),
+      heading(name, healthBadge(row), restoreBadge(row), volumeButtons(detail)),
       tiles({
         Used: figure(bytes(row.usedBytes), `of ${bytes(row.sizeBytes)}, per replica with snapshots`),
         Replicas: figure(
@@ -295,6 +296,7 @@ export function volume(summary, name) {
         "Last backup": figure(lastBackup(row), backupNote(row)),
       }),
       groups.length > 0 && panel("Problems", undefined, findingList(groups, 1)),
+      row.restore && restorePanel(name, row.restore),
       protection(name),
       loadPanel(summary, "volume", name, { now: row.load, limits: detail.volume.limits, slo: detail.slo, marks }),
       columns(
@@ -304,7 +306,7 @@ export function volume(summary, name) {
       ),
       detail.locality && localityPanel(name, detail.locality),
       snapshotPanel(detail.volume),
-      backupPanels(name),
+      backupPanels(summary, detail.volume),
       panel(
         "Forecast",
         undefined,

@@ -2,13 +2,14 @@
 
 import { actionButton, actionColumn, buttons } from "../actions/buttons.js";
 import { actions, command } from "../command.js";
-import { bytes, duration, MISSING, number, percent, plural, time } from "../format.js";
+import { ago, bytes, duration, MISSING, number, percent, plural, time } from "../format.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns } from "../load.js";
 import { setting, withSettings } from "../route.js";
 import { read } from "../store.js";
 import { badge, choices, heading, meter, panel, pressure, toned, volumeLink } from "../widgets.js";
 import { healthBadge } from "./health.js";
+import { restoreBadge } from "./restore.js";
 
 /** @type {(row: VolumeRow) => Content} */
 export function replicas({ replicas, replicasUp }) {
@@ -28,14 +29,18 @@ export function lastBackup({ backup, standby }) {
   if (backup === undefined) return MISSING;
   // The browser's clock may differ from the cluster's.
   const nowMs = read("summary").value?.timeMs ?? Date.now();
-  const text = backup?.snapshotMs ? `${duration(Math.max(nowMs - backup.snapshotMs, 0))} ago` : "none";
+  const text = backup?.snapshotMs ? ago(nowMs, backup.snapshotMs) : "none";
   return backup?.overdue ? toned("warning", `${text}, overdue`) : backup?.snapshotMs ? text : toned("muted", text);
 }
 
 /** @type {(row: VolumeRow) => Content} */
 function state(row) {
   const ratio = row.load?.throttledRatio;
-  return [healthBadge(row), Boolean(ratio) && [" ", badge("active", `throttled ${percent(ratio)}`)]];
+  return [
+    healthBadge(row),
+    row.restore && [" ", restoreBadge(row)],
+    Boolean(ratio) && [" ", badge("active", `throttled ${percent(ratio)}`)],
+  ];
 }
 
 /** @type {Column<VolumeRow>[]} */
