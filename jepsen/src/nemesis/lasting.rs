@@ -112,7 +112,11 @@ pub(super) fn record_rebuilds(
     recorder: &Recorder,
     revision: u64,
 ) -> Result<(), InjectError> {
-    for rpc::Event { kind, reason, subject, .. } in events_after(cluster, revision)? {
+    for rpc::Event { kind, reason, subject, detail, .. } in events_after(cluster, revision)? {
+        // A summary may end the burst of an earlier fault. A new burst begins with single events.
+        if detail.starts_with("summary of a burst") {
+            continue;
+        }
         if reason == "member is gone" || matches!(kind.as_str(), "member-lost" | "member-damaged") {
             recorder.nemesis(Op::Evict, format!("a pause causes {kind} {subject} ({reason})"));
         }

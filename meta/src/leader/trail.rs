@@ -144,10 +144,13 @@ mod tests {
             assert_eq!(observe(&mut world, &detector, 0), [finished]);
             set_draining(&mut world, false);
         }
+        // The operator is faster than the leader.
+        set_draining(&mut world, true);
+        set_draining(&mut world, false);
         let ends =
             world.state.events.values().filter(|row| row.kind.name() == "server-drain-ended");
         let details: Vec<_> = ends.map(|row| row.detail.as_str()).collect();
-        assert_eq!(details, ["cancelled", "finished", "finished"]);
+        assert_eq!(details, ["cancelled", "finished", "finished", "finished"]);
     }
 
     #[test]

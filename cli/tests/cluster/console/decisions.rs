@@ -2,7 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{Session, cluster, logins::{delegate_and_add_bob, output}};
+use super::{
+    Session, cluster,
+    logins::{delegate_and_add_bob, output},
+};
 use crate::{on_tls::reran_on_tls, tool::have};
 
 /// Answers the page's requests for the list from `window.decisions`.
@@ -25,7 +28,8 @@ fn a_focused_approve_button_keeps_its_decision() {
     delegate_and_add_bob(&shell);
     let session = Session::start(&mut shell);
     let browser = &session.browser;
-    let login = format!("tidewater console login --url http://127.0.0.1:{}/ --tls-dir bob", session.port);
+    let login =
+        format!("tidewater console login --url http://127.0.0.1:{}/ --tls-dir bob", session.port);
     browser.open(output(&shell, &login)["url"].as_str().expect("a link"));
     browser.await_text("#account", &["Log out"]);
     let list = |decisions: Value| browser.evaluate(&format!("window.decisions = {decisions}"));

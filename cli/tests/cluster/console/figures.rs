@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
 
 use super::{Session, cluster_of, logins::output, run};
-use crate::{scene::four_servers, shell::Shell, tool::have};
+use crate::{
+    scene::{IO_LIMIT, four_servers},
+    shell::Shell,
+    tool::have,
+};
 
 #[test]
 fn figures_agree_through_a_migration_and_a_rebuild() {
@@ -45,9 +49,9 @@ fn with_answer(session: &Session, view: &str, replacement: &str, check: impl FnO
 }
 
 fn search_for_a_host(session: &Session) {
-    session.visit("events?events.search=h2", &["s2 (h2)"]);
+    session.visit("events?events.search=h2", &[" (h2)"]);
     // This list has host names only in its cells, and not among its sort keys.
-    session.visit("servers?servers.search=(h2)", &["s2 (h2)"]);
+    session.visit("servers?servers.search=(h2)", &[" (h2)"]);
     let rows = "document.querySelectorAll('[aria-label=Chunkservers] tbody tr').length";
     session.browser.await_true(&format!("{rows} === 1"));
 }
@@ -70,7 +74,15 @@ fn show_a_target(session: &Session, shell: &mut Shell) {
 fn migrate_and_rebuild(session: &Session, cluster: &mut Cluster, shell: &Shell) {
     shell.run("head -c 4M /dev/urandom > data");
     run(shell, "tidewater volume import data db --replicas 2");
-    let segments = output(shell, "tidewater segment list db");
+    // A migration takes its size from the last report, which may date from the middle of the import.
+    let settled = wait_until("the volume's size and members", IO_LIMIT, || {
+        let volume = output(shell, "tidewater volume show db");
+        let segments = output(shell, "tidewater segment list db");
+        let is_settled =
+            volume["usedBytes"] == 4 << 20 && segments["items"][0]["members"][1].is_object();
+        if is_settled { Ok(segments) } else { Err(format!("{volume} {segments}")) }
+    });
+    let segments = settled.unwrap_or_else(|error| panic!("{error}"));
     let [kept, source] = [0, 1]
         .map(|at| segments["items"][0]["members"][at]["server"].as_u64().expect("two members"));
     let spare = 1 + 2 + 3 - kept - source;

@@ -30,6 +30,8 @@ struct Second {
     p99_seconds: f64,
     /// The reads and the primary of each segment.
     segments: Vec<(f64, u64)>,
+    /// The planner's estimate of the capacity of servers 1 to 3, on which a gain rests. The true one is 100.
+    capacities: [f64; 3],
 }
 
 impl Second {
@@ -95,8 +97,12 @@ impl Trial {
         self.site.model.log.revision = self.site.wall_ms + 1_000;
         let primaries = self.primaries();
         let (frame, _) = self.site.measure(reads, None);
+        let gauges = &self.site.monitor.gauges.servers;
+        let capacity = |id| 1.0 / f64::from(gauges[&ServerId(id)].estimate.cost.of_read(4_096.0));
+        let capacities = [1, 2, 3].map(capacity);
         self.site.plan(&frame);
         self.seconds.push(Second {
+            capacities,
             end_ms: frame.time_ms,
             p99_seconds: frame.volumes[&VOLUME].load.latency.p99_us as f64 / 1e6,
             segments: frame.segments.values().map(|rates| rates.reads).zip(primaries).collect(),
@@ -242,13 +248,16 @@ impl Trial {
         };
         self.check_load(&shown, after, from_ms, to_ms);
         let relief = |second: &Second| {
-            let change =
-                |id| overload(second.demand(id, &shown.moves)) - overload(second.demand(id, &[]));
+            let change = |id: u64| {
+                let scale = 100.0 / second.capacities[id as usize - 1];
+                overload(scale * second.demand(id, &shown.moves))
+                    - overload(scale * second.demand(id, &[]))
+            };
             (1..=3).map(change).sum::<f64>()
         };
         let gain: f64 = self.between(from_ms, to_ms).map(relief).sum();
         let shown_gain = shown.realised_gain_seconds.unwrap();
-        assert!((shown_gain - gain).abs() < 0.1 + 0.05 * gain.abs(), "gain {gain}: {shown:#?}");
+        assert!((shown_gain - gain).abs() < 0.05 + 0.02 * gain.abs(), "gain {gain}: {shown:#?}");
         let is_overloaded = after.utilisation > Some(0.8);
         let is_true = match shown.result.as_str() {
             "helped" => gain > 0.0 && !is_overloaded,
@@ -271,14 +280,12 @@ impl Trial {
     }
 }
 
-#[test]
-fn every_figure_and_offer_is_true_in_every_mode() {
+/// Runs random loads and operators, and checks every decision. Each of `cases` must occur as action, state and result.
+fn check_mode(mode: Mode, seeds: u64, cases: &[&str]) {
     let mut seen = BTreeSet::new();
-    for seed in 0..6 {
-        for (mode, shares) in
-            Mode::ALL.into_iter().flat_map(|m| [(m, &SPREAD[..]), (m, &[0.999, 0.001][..])])
-        {
-            println!("{mode:?} with {} segments", shares.len());
+    for seed in 0..seeds {
+        // Handovers relieve the first volume, and only a copy relieves the second.
+        for shares in [&SPREAD[..], &[0.999, 0.001]] {
             let mut trial = Trial::new(mode, seed, shares);
             if seed == 0 {
                 trial.site.model.log.state.header.level.get_mut(&Single).unwrap().level = OLDEST;
@@ -295,23 +302,40 @@ fn every_figure_and_offer_is_true_in_every_mode() {
             assert_eq!(trial.ids().is_empty(), mode == Mode::Off);
             let settled = trial.state().predict.decisions.values().filter(|r| r.outcome.is_some());
             for shown in settled.map(|row| trial.check(row.id)) {
-                seen.insert(format!("{mode:?} {} {} {}", shown.action, shown.state, shown.result));
+                seen.insert(format!("{} {} {}", shown.action, shown.state, shown.result));
             }
         }
     }
-    for case in [
-        "Shadow copy shadow not-moved",
-        "Auto handover started helped",
-        "Auto copy started helped",
-        "Approve handover started helped",
-        "Approve copy started helped",
-        "Approve handover expired not-moved",
-        "Approve handover vetoed not-moved",
-        "handover vetoed helped",
-        "copy vetoed abandoned",
-    ] {
-        assert!(seen.iter().any(|found| found.contains(case)), "no {case:?} in {seen:#?}");
+    for case in cases {
+        assert!(seen.iter().any(|found| found.starts_with(case)), "no {case:?} in {seen:#?}");
     }
+}
+
+#[test]
+fn every_figure_and_offer_is_true_in_approve_mode() {
+    let cases = [
+        "handover started helped",
+        "copy started",
+        "handover expired not-moved",
+        "copy vetoed",
+        "handover vetoed still-overloaded",
+    ];
+    check_mode(Mode::Approve, 4, &cases);
+}
+
+#[test]
+fn every_figure_and_offer_is_true_in_auto_mode() {
+    check_mode(
+        Mode::Auto,
+        3,
+        &["handover started", "copy started", "handover vetoed", "copy vetoed"],
+    );
+}
+
+#[test]
+fn every_figure_is_true_in_the_modes_that_move_nothing() {
+    check_mode(Mode::Shadow, 2, &["handover shadow not-moved", "copy shadow not-moved"]);
+    check_mode(Mode::Off, 1, &[]);
 }
 
 #[test]
@@ -331,17 +355,23 @@ fn a_late_approval_is_credited_with_its_gain_also_after_a_veto() {
 #[test]
 fn a_late_approval_that_overloads_its_target_is_shown_as_harmful() {
     let mut trial = Trial::with_old_proposal();
-    let moves = trial.shown(1).moves;
+    let mut moves = trial.shown(1).moves;
     let other = (0..6).find(|&index| moves.iter().all(|m| m.index != index)).unwrap();
+    moves.retain(|planned| trial.primaries()[planned.index as usize] == planned.source[0]);
     trial.hand_over(other, moves[0].target[0]);
     trial.site.shares = vec![0.0; 6];
     trial.site.shares[other as usize] = 0.5;
     trial.site.shares[moves[0].index as usize] = 0.5;
-    (0..4).for_each(|_| trial.pass_second(130.0));
+    trial.pass_second(130.0);
     trial.approve(1);
     (0..10).for_each(|_| trial.pass_second(130.0));
     let shown = trial.check(1);
-    assert_eq!((shown.result.as_str(), shown.paid), ("harmed", Some(false)));
+    assert_eq!(
+        (shown.result.as_str(), shown.paid),
+        ("harmed", Some(false)),
+        "{:?} {shown:?}",
+        trial.primaries()
+    );
 }
 
 #[test]

@@ -241,7 +241,7 @@ fn pages_list_every_covered_volume_once_with_its_newest_intact_cut() {
 #[test]
 fn repositories_that_policies_have_left_are_remembered_from_level_6_until_they_are_forgotten() {
     let former = |site: &Site| {
-        Vec::from_iter(site.world.state.policies.protection.former_repositories.keys().cloned())
+        site.world.state.policies.protection.former_repositories.keys().cloned().collect::<Vec<_>>()
     };
     let leave = |level, addresses: &[String]| {
         let mut site = Site { world: World::at_level(level, 1), now_ms: DAY };
@@ -396,6 +396,7 @@ fn round_over_several_volumes_records_one_event_for_each_verb() {
     site.set("p", hourly("", 1));
     for _ in 0..2 {
         site.run_for(1);
+        site.now_ms += crate::state::trail::BURST_MS;
         site.run(Command::Trail(crate::state::trail::Op::EndBursts)).unwrap();
     }
     let events = site.world.state.events.values().filter(|row| row.kind == EventKind::PolicyRan);

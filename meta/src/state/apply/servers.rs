@@ -131,7 +131,7 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
         step.event(EventKind::ServerDrained, Note::by("operator", server.to_string(), ""));
     }
     if before.draining && !row.draining {
-        trail::stop_drain(step, server);
+        trail::stop_drain(step, &before);
     }
     if row.slow != before.slow {
         let (kind, reason) = if row.slow {

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::state::{
     outcome::{Applied, Outcome},
-    rows::EventKind,
+    rows::{EventKind, ServerRow},
     trail::{Op, Recorded},
 };
 
@@ -72,11 +72,13 @@ fn device_drained(step: &mut Step<'_>, server: ServerId, device: &str) -> Applie
     record(step, EventKind::DeviceChanged, server, &format!("{device} is drained"))
 }
 
-/// Must be called when a server stops draining. Records a cancellation, unless the drain had finished.
-pub(super) fn stop_drain(step: &mut Step<'_>, server: ServerId) {
-    let had_finished = update(step, server, |own| own.is_drained = false);
-    if !had_finished && step.state.has_level_6_trail() {
-        let note = Note::by("operator", server.to_string(), "cancelled");
+/// Must be called when a server stops draining, with its row from before. Records how the drain has ended, unless the
+/// leader has already reported that it finished.
+pub(super) fn stop_drain(step: &mut Step<'_>, before: &ServerRow) {
+    let was_recorded = update(step, before.id, |own| own.is_drained = false);
+    if !was_recorded && step.state.has_level_6_trail() {
+        let detail = if step.state.is_drained(before) { "finished" } else { "cancelled" };
+        let note = Note::by("operator", before.id.to_string(), detail);
         step.event(EventKind::ServerDrainEnded, note);
     }
 }

@@ -55,9 +55,11 @@ const backupList = (summary, repository, id, backups) =>
       {
         title: "Taken",
         sort: "taken",
-        style: "wraps",
         key: (one) => Date.parse(one.snapshotTime),
-        cell: (one) => [time(one.snapshotTime), " ", toned("muted", ago(summary.timeMs, Date.parse(one.snapshotTime)))],
+        cell: (one) => [
+          time(one.snapshotTime),
+          element("div", { class: "muted" }, ago(summary.timeMs, Date.parse(one.snapshotTime))),
+        ],
       },
       { ...textColumn("By", (one) => (one.policy ? `policy ${one.policy}` : "no policy")), style: "wraps" },
       figureColumn("Data", (one) => one.dataBytes, bytes),

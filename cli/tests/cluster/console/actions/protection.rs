@@ -49,8 +49,10 @@ fn forms_guard_a_policy_and_its_backups_outlast_it() {
 fn offered(browser: &Browser, verb: &str) -> String {
     let texts =
         "[...document.querySelectorAll('main .command code')].map(code => code.textContent)";
-    let found = browser.evaluate(&format!("{texts}.find(text => text.includes('{verb}'))"));
-    found.as_str().expect("the page offers the command").to_owned()
+    browser.await_true(&format!(
+        "Boolean(window.offered = {texts}.find(text => text.includes('{verb}')))"
+    ));
+    browser.evaluate("window.offered").as_str().expect("text").to_owned()
 }
 
 fn covered(shell: &Shell) -> serde_json::Value {
@@ -139,13 +141,14 @@ fn set_up_backups(page: &Page, shell: &Shell, repository: &str) {
     run(shell, &offered(browser, "policy set").replace("/mnt/backups", repository));
     browser.await_text(BACKUPS, &["cannot list repository", "need the backup service"]);
     browser.screenshot("no-backups");
-    let _service =
-        shell.start(&format!("tidewater backup schedule --policies --repo {repository}"));
+    let service = shell.start(&format!("tidewater backup schedule --policies --repo {repository}"));
     browser.await_text(BACKUPS, &["db v1", " ago", "policy standard", "Verified"]);
     browser.await_true(&format!("/^\\d\\d:|, \\d\\d:/.test(document.querySelector('{BACKUPS} [data-title=Verified]').innerText)"));
     browser.await_true("[...document.querySelectorAll('.scroll')].every(one => one.scrollWidth <= one.clientWidth)");
     browser.evaluate(&format!("document.querySelector('{BACKUPS}').scrollIntoView(false)"));
     browser.screenshot("volume-backups");
+    // A killed service could leave the lock of a prune, which refuses a live restore.
+    service.stop();
 }
 
 fn outlast_the_volume_and_the_policy(page: &Page, shell: &Shell) {

@@ -117,7 +117,13 @@ fn a_request_that_moves_nothing_names_its_one_obstacle() {
     let server = |name: &str, verdict| Obstacle::Server(name.to_owned(), verdict);
     let cases: [(Case, Obstacle); 5] = [
         (("full", |c, _| c.servers[0].spare_bytes = 0), server("s0", CandidateVerdict::NoSpace)),
-        (("busy", |c, _| c.servers[0].background = 0.5), server("s0", CandidateVerdict::NoReserve)),
+        (
+            ("busy", |c, _| {
+                c.volumes[0].segments.truncate(2);
+                c.volumes[0].load = timeline().steady(200.0, 0.0);
+            }),
+            server("s0", CandidateVerdict::NoReserve),
+        ),
         (
             ("cordoned", |c, _| c.servers[0].accepting = false),
             server("s0", CandidateVerdict::Unavailable),
