@@ -261,7 +261,7 @@ impl ControlLoop {
         let fragments = fragments.concat();
         let copies = copies.concat();
         tracing::info!(
-            copies = copies.len(),
+            replicas = copies.len(),
             "metadata was restored from backup; reporting local replicas"
         );
         let servers: Vec<u64> = known.iter().map(|address| address.server).collect();

@@ -338,7 +338,7 @@ impl Shard {
                     self.read(ReadJob { lossy: true, ..read });
                 }
                 Err(error) => {
-                    tracing::error!(%replica, chunk, %error, "cannot read a chunk for a learner");
+                    tracing::error!(%replica, chunk, %error, "cannot read a chunk that another replica needs to catch up");
                     self.events.step(replica, Event::CopyUnread { learner, copy, chunk });
                 }
             },

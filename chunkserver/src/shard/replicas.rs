@@ -145,8 +145,7 @@ impl Shard {
         let id = found.replica;
         let segment = found.segment;
         if found.damaged {
-            let left = found.left;
-            tracing::error!(replica = %id, %segment, ?left, "replica marked lost: damaged journal or catalog, or missing device");
+            tracing::error!(replica = %id, %segment, "a replica is lost, because the journal or catalog is damaged or a device is missing");
             self.replicas.lost.insert(id, lost_at_start(&found));
             return;
         }
@@ -483,7 +482,11 @@ impl Shard {
         }
         let low = room.is_low();
         if low != (self.local.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
-            tracing::warn!(low, "low-space state changed");
+            if low {
+                tracing::warn!("this chunkserver is low on space");
+            } else {
+                tracing::info!("this chunkserver has enough space again");
+            }
         }
         for &id in self.replicas.owned.keys() {
             self.events.step(id, Event::Room(room));

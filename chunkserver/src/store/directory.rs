@@ -572,7 +572,7 @@ fn mark_replicas_lost(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<
         }
         Ok(())
     })?;
-    tracing::warn!(copies = batch.len(), "marked replicas on abandoned devices as lost");
+    tracing::warn!(replicas = batch.len(), "marked replicas on abandoned devices as lost");
     if batch.is_empty() { Ok(()) } else { catalog.write(batch) }
 }
 

@@ -152,7 +152,7 @@ impl Watchdog {
         let sick: Vec<_> = sick.collect();
         let mut known = watched.sick.lock().unwrap_or_else(PoisonError::into_inner);
         for new in sick.iter().filter(|new| known.iter().all(|old| old.name != new.name)) {
-            tracing::error!(disk = %new.name, reason = %new.reason, "disk is sick");
+            tracing::error!(disk = %new.name, reason = %new.reason, "a disk hangs or keeps failing");
         }
         *known = sick;
         !known.is_empty()

@@ -12,7 +12,6 @@ use std::{
 
 use tidewater_proto::{
     feature_level::OLDEST,
-    ids::VolumeId,
     meta_client::{MetaCode, MetaError},
     reason::Reason,
     record::Durability,
@@ -204,7 +203,7 @@ impl<D: Dial> Session<D> {
             return Err(lacks("the snapshot"));
         }
         // The reply shows whether this session has the lock, or is the destination of a handover.
-        let lock = Rc::new(Lock::new(VolumeId(record.id), &attachment, control, target));
+        let lock = Rc::new(Lock::new(&record, &attachment, control, target));
         let loss = options.io.keeps_loss.then(Arc::default);
         let heartbeat = lock.target.clone().map(|target| {
             // A heartbeat ends only an expiring session. Other sessions detect their end at the next call to the leader.

@@ -39,6 +39,8 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Lock {
     pub(super) session: SessionId,
     pub(super) volume: VolumeId,
+    /// The volume's name at the time of the attach, for the log.
+    pub(super) name: String,
     control: Rc<dyn Control>,
     /// The cluster to which heartbeats go.
     pub(super) target: Option<Target>,
@@ -58,7 +60,7 @@ pub(super) struct Lock {
 
 impl Lock {
     pub(super) fn new(
-        volume: VolumeId,
+        volume: &rpc::Volume,
         own: &rpc::Attachment,
         control: Rc<dyn Control>,
         target: Option<Target>,
@@ -70,7 +72,8 @@ impl Lock {
         let (fenced, claiming, changed) = Default::default();
         Self {
             session,
-            volume,
+            volume: VolumeId(volume.id),
+            name: volume.name.clone(),
             control,
             target,
             ownership,
@@ -189,7 +192,10 @@ impl Lock {
         while !self.is_fenced() {
             match async { self.meta()?.call_service(CALL, call).await }.await {
                 Ok(own) => {
-                    tracing::warn!(volume = %self.volume, "another host has tried to write while this host's client is running; keeping the volume until that client disconnects");
+                    tracing::warn!(
+                        volume = self.name,
+                        "another host has tried to write while this host's client is running; keeping the volume until that client disconnects"
+                    );
                     self.step(Input::Answer(Call::Watch, &own));
                     return true;
                 }
@@ -213,7 +219,7 @@ impl Lock {
             Ok(own) => _ = self.step(Input::Answer(call, &own)),
             Err(error) if error.code == MetaCode::NotFound => _ = self.step(Input::Fenced),
             Err(error) => {
-                tracing::debug!(volume = %self.volume, %error, "cannot follow the handover");
+                tracing::debug!(volume = self.name, %error, "cannot follow the handover");
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -240,7 +246,11 @@ impl Lock {
                 if Token(own.token) >= wanted { Event::TokenRaised } else { Event::MapUnavailable }
             }
             Err(error) if error.code == MetaCode::NotFound => {
-                tracing::warn!(volume = %self.volume, session = self.session.0, "attachment fenced; further I/O will fail");
+                tracing::warn!(
+                    volume = self.name,
+                    session = self.session.0,
+                    "attachment fenced; further I/O will fail"
+                );
                 self.step(Input::Fenced);
                 Event::Detached
             }
@@ -264,7 +274,7 @@ impl Lock {
         if needs_fence || self.meta()?.call_service(CALL, call).await.is_err() {
             self.detach(false).await?;
         }
-        tracing::info!(volume = %self.volume, session = self.session.0, "handed the volume over");
+        tracing::info!(volume = self.name, session = self.session.0, "handed the volume over");
         Ok(())
     }
 

@@ -135,7 +135,7 @@ impl<D: Dial> LocalVolume<D> {
             let reserve = queue_depth / super::attach::READ_RESERVE_SHARE;
             let _reads = volume.session.read_reserve.acquire_many(reserve as u32).await;
             if let Err(error) = Box::pin(volume.close()).await {
-                tracing::warn!(volume = %lock.volume, %error, "cannot hand the volume over cleanly");
+                tracing::warn!(volume = lock.name, %error, "cannot hand the volume over cleanly");
             }
         });
     }

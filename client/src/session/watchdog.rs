@@ -12,6 +12,7 @@ use futures::future::join_all;
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
     rpc::StuckCause,
+    units::Span,
 };
 use tokio::time::sleep;
 
@@ -40,6 +41,17 @@ type Failures = BTreeMap<ServerId, Failure>;
 /// Servers to probe, each with a segment that selects the shard.
 type Targets = BTreeMap<ServerId, SegmentId>;
 
+fn explain(cause: StuckCause) -> &'static str {
+    match cause {
+        StuckCause::Unreachable => "the server is unreachable",
+        StuckCause::Unanswered => "the server does not answer",
+        StuckCause::Refused => "the server keeps refusing them",
+        StuckCause::Corrupted => "the network corrupts them",
+        StuckCause::NoSpace => "there is no space",
+        StuckCause::Unspecified => "the segment cannot be looked up or placed",
+    }
+}
+
 pub(super) struct Watchdog<D: Dial> {
     pub(super) name: String,
     pub(super) router: Rc<Router<D>>,
@@ -65,18 +77,10 @@ impl<D: Dial> Watchdog<D> {
                 stuck.iter().filter(|(server, _)| logged.insert(**server))
             {
                 let server = server.map(tracing::field::display);
-                let waited = oldest.since.elapsed();
-                let segment = oldest.segment;
-                let cause = oldest.cause;
-                tracing::warn!(
-                    volume,
-                    segment,
-                    server,
-                    requests,
-                    ?waited,
-                    ?cause,
-                    "requests are stuck"
-                );
+                let waited = Span(Duration::from_secs(oldest.since.elapsed().as_secs()));
+                let segment = format!("{volume}#{}", oldest.segment);
+                let cause = explain(oldest.cause);
+                tracing::warn!(segment, server, requests, %waited, "requests are stuck: {cause}");
             }
             if stuck.is_empty() && !std::mem::take(&mut logged).is_empty() {
                 tracing::info!(volume, "requests are no longer stuck");

@@ -17,6 +17,7 @@ use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, Sequence},
     peer::{RepairBody, RepairMessage},
+    units::counted,
 };
 
 use crate::{
@@ -123,7 +124,8 @@ impl RepairHandler<'_> {
         }
         let replica = read.replica;
         let waiting = vec![read];
-        tracing::warn!(%replica, ?extent, %error, "read failed; repairing from another replica");
+        let place = self.place(replica, extent);
+        tracing::warn!(%error, "cannot read {place}; repairing from another replica");
         self.state.open.push(Repair {
             replica,
             wanted: extent,
@@ -239,7 +241,9 @@ impl RepairHandler<'_> {
             self.local.counters.rotten_given_up.fetch_add(1, Relaxed);
             ReadFailure::Away
         } else if !doubtful.is_empty() {
-            tracing::warn!(%replica, ?wanted, ?doubtful, "some replicas did not answer; the next read retries the repair");
+            let place = self.place(replica, wanted);
+            let silent = counted(doubtful.len(), "replica");
+            tracing::warn!("cannot repair {place} until the next read: {silent} did not answer");
             ReadFailure::Undecided
         } else {
             self.local.counters.rotten_given_up.fetch_add(1, Relaxed);
@@ -252,6 +256,15 @@ impl RepairHandler<'_> {
         for read in waiting {
             self.events.push(ShardEvent::Fail(read, Rc::clone(&error)));
         }
+    }
+
+    /// Names a range of a replica for the log.
+    fn place(&self, replica: ReplicaId, extent: Extent) -> String {
+        let owner = match self.replicas.record_of(replica) {
+            Some(record) => format!("segment {}", record.segment),
+            None => format!("replica {replica}"),
+        };
+        format!("{} bytes at offset {} of {owner}", extent.len(), extent.offset())
     }
 
     /// Handles a repair request or answer from another replica.
@@ -323,12 +336,12 @@ impl RepairHandler<'_> {
         self.jobs.finish(tag);
         let Some(at) = self.state.open.iter().position(|m| m.tag == Some(tag)) else { return };
         self.local.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
+        let Repair { replica, extent, .. } = self.state.open[at];
+        let place = self.place(replica, extent);
         let repair = &mut self.state.open[at];
         repair.tag = None;
-        let replica = repair.replica;
-        let extent = repair.extent;
         if outcome.right > 0 {
-            tracing::warn!(%replica, ?extent, blocks = outcome.right, "repaired corrupt blocks");
+            tracing::warn!(blocks = outcome.right, "repaired corrupt blocks among {place}");
         }
         if !outcome.wrong.is_empty() {
             if !repair.exhausted {
@@ -336,7 +349,7 @@ impl RepairHandler<'_> {
             }
             if extent.len() == BLOCK_BYTES {
                 if repair.doubtful.is_empty() && !repair.is_inconclusive {
-                    tracing::error!(%replica, ?extent, "no replica has intact data");
+                    tracing::error!("no replica has intact data for {place}");
                 }
                 repair.lost = true;
             } else {

@@ -325,7 +325,7 @@ impl Erasure {
                 cx.events.read(ReadJob::new(replica, extent, purpose));
             }
             Err(refusal) => {
-                tracing::warn!(%replica, %base, chunk, %refusal, "leaving an unreadable chunk out of a base");
+                tracing::warn!(%replica, %base, chunk, %refusal, "cannot erasure-code a chunk, because it is unreadable");
                 self.note_unreadable(cx, replica, chunk);
                 cx.fragments().feed_base(base, chunk, None);
             }

@@ -273,7 +273,7 @@ impl Parts {
         let segment = build.segment;
         let base = build.id();
         if let Err(error) = end {
-            tracing::warn!(%segment, %base, %error, "cannot build a base");
+            tracing::warn!(%segment, %base, %error, "cannot erasure-code a segment");
         }
         let hashes = end.is_ok().then(|| build.hashes());
         context.emit(FragmentEvent::BuildEnded { segment, base, hashes });

@@ -113,23 +113,24 @@ impl Upkeep {
 
     pub(super) fn rebuild_ended(&mut self, now: Time, mut order: Order, end: End) {
         let Order { segment, base, id, .. } = order;
-        let delay = match end {
+        let (delay, cause) = match end {
             End::Sealed | End::Cancelled => {
                 self.orders.remove(&id);
                 return;
             }
-            End::Unreadable => RETRY_DELAY,
+            End::Unreadable => (RETRY_DELAY, "too few other fragments are readable"),
             End::Unwritable => {
                 let kind = Report::Damaged { base, fragment: id };
                 self.reports.push(CodingReport { segment, kind });
-                RETRY_DELAY
+                (RETRY_DELAY, "this server cannot store it")
             }
             End::Mismatch => {
                 let was_decoded = std::mem::replace(&mut order.decode_only, true);
-                if was_decoded { MISMATCH_DELAY } else { Duration::ZERO }
+                let delay = if was_decoded { MISMATCH_DELAY } else { Duration::ZERO };
+                (delay, "the rebuilt data does not match its checksum")
             }
         };
-        tracing::warn!(%segment, %base, fragment = %id, reason = ?end, "cannot rebuild a fragment; will retry");
+        tracing::warn!(%segment, %base, fragment = %id, "cannot rebuild a fragment, because {cause}; will retry");
         self.orders.insert(id, (order, now.after(delay)));
     }
 

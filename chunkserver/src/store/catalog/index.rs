@@ -378,7 +378,8 @@ fn lose_chunks(catalog: &dyn Catalog, keys: &BTreeSet<Vec<u8>>) -> Result<(), Ca
         }
     }
     for (replica, ranges) in lacks {
-        tracing::error!(%replica, chunks = ?ranges, "the catalog has lost block checksums");
+        let chunks: Vec<_> = ranges.iter().map(|(first, last)| format!("{first}-{last}")).collect();
+        tracing::error!(%replica, chunks = chunks.join(","), "the catalog has lost block checksums");
         let key = rows::replica_key(replica);
         // A replica with a malformed row is abandoned anyway.
         if let Some(mut row) = catalog.get(&key)?.and_then(|row| ReplicaRow::decode(&row).ok()) {

@@ -282,7 +282,7 @@ impl RocksCatalog {
             && source.kind() == ErrorKind::Corruption
             && let Err(error) = self.set_suspect(true)
         {
-            tracing::error!(?error, "cannot mark the corrupt catalog for salvage");
+            tracing::error!(%error, "cannot mark the corrupt catalog for salvage");
         }
         CatalogError::Rocks { path: self.path.clone(), source }
     }

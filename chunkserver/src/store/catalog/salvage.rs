@@ -71,7 +71,8 @@ fn salvage(path: &Path) -> Result<(), CatalogError> {
     forget_ownerless(&catalog)?;
     drop(catalog);
     let catalog = path.display();
-    tracing::error!(%catalog, ?lost, "salvaged corrupt catalog; marked replicas with missing rows as lost");
+    let lost = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    tracing::error!(%catalog, lost, "salvaged the corrupt catalog; replicas with missing rows are lost");
     fs::rename(&partial, beside(path, "salvaged")).map_err(failed)?;
     install(path)
 }

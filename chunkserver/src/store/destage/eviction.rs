@@ -35,11 +35,11 @@ impl Destager {
         if let Err(error) = log.write(&*self.store.journal, &records) {
             // The journal still has the log, and later jobs may free space or bring the replica back.
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(%replica, error, "cannot move a held replica's log out of the journal");
+            tracing::warn!(%replica, error, "cannot move a replica's waiting writes out of the journal");
             return Ok(false);
         }
         self.store.catalog.write(vec![(replica_key(replica), Some(row.encode()))])?;
-        tracing::info!(%replica, entries = records.len(), "moved a held replica's log out of the journal");
+        tracing::info!(%replica, entries = records.len(), "moved a replica's waiting writes out of the journal");
         Ok(true)
     }
 

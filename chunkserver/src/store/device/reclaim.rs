@@ -60,7 +60,7 @@ impl Device {
             if let Err(error) = self.condition.writes.run(punch)
                 && !matches!(error, DiskError::Abandoned | DiskError::Full { .. })
             {
-                tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
+                tracing::warn!(device = %self.name, %error, "cannot return free space to the file system");
                 self.punches.store(false, Ordering::Relaxed);
             }
         }

@@ -293,7 +293,7 @@ impl ShardStore {
         if matches!(failure, Failure::Catalog(_) | Failure::Destage(Fault::Catalog(_)))
             && let Err(error) = self.contents.store.catalog.set_suspect(true)
         {
-            tracing::error!(?error, "cannot mark the catalog for a check at the next start");
+            tracing::error!(%error, "cannot mark the catalog for a check at the next start");
         }
         self.moves.abandon();
         if self.destaging.fail() {

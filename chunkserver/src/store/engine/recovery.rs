@@ -298,7 +298,7 @@ pub(super) fn revive(
         let (Ok((_, chunk @ 0..CHUNKS, _)), Some(row)) =
             (rows::parse_chunk_key(key), Mapping::decode(row))
         else {
-            tracing::error!(replica = %id, ?key, "a row of the catalog is malformed");
+            tracing::error!(replica = %id, key = %key.escape_ascii(), "a row of the catalog is malformed");
             malformed = true;
             return Ok(());
         };

@@ -193,7 +193,7 @@ async fn expired(
         claim(schedule).await?.select(lock, catalog).await?;
     for (other, file) in binding {
         tracing::warn!(
-            prefixes = ?other.prefixes,
+            prefixes = other.prefixes.iter().map(String::as_str).collect::<Vec<_>>().join(","),
             every = %Span(Duration::from_millis(other.every_ms)),
             "kept backups for another schedule; if it has been retired, delete {file} from the repository"
         );

@@ -82,7 +82,7 @@ impl Service {
             done.map_err(|error| Status::internal(error.to_string()))?
         };
         let done = self.operations.run(&key, deadline, operation).await;
-        done.inspect_err(|status| tracing::warn!(code = ?status.code(), "{}", status.message()))
+        done.inspect_err(|status| tracing::warn!("{}", status.message()))
     }
 
     /// Stages a volume, provided that the caller would see a mount at `path`.

@@ -204,7 +204,8 @@ impl Volumes {
             started => started,
         };
         let mount = started.map_err(failed)?;
-        tracing::info!(volume = mount.volume, device = ?mount.device, driver = ?mount.driver, "staged");
+        let device = mount.device.as_ref().and_then(|path| path.to_str());
+        tracing::info!(volume = mount.volume, device, "staged a volume");
         Ok(())
     }
 

@@ -89,11 +89,8 @@ impl SharedServer {
         this.spawn("keeper", |this| {
             loop {
                 if let Ok(stream) = UnixStream::connect(&this.0.directory.socket) {
-                    let ended = this.follow_keeper(stream).err();
-                    tracing::warn!(
-                        ?ended,
-                        "the keeper is gone; mounts cannot outlive this process"
-                    );
+                    let error = this.follow_keeper(stream).err().map(tracing::field::display);
+                    tracing::warn!(error, "the keeper is gone; mounts cannot outlive this process");
                     let mut table = this.table();
                     table.keeper = None;
                     table.may_leave = false;

@@ -172,7 +172,8 @@ impl Disk {
             }
             Err(error) => {
                 if !error.is_transient() && self.refused_at.replace(Instant::now()).is_none() {
-                    tracing::warn!(?alias, %error, "cannot name a virtual machine; will retry");
+                    let program = alias.as_ref().map(|(program, _)| program.as_str());
+                    tracing::warn!(program, %error, "cannot name a virtual machine; will retry");
                 }
             }
         }

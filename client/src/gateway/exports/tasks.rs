@@ -245,7 +245,7 @@ impl Tasks<'_> {
         let meta = &self.settings.config.endpoints;
         let probes = async {
             while let Err(error) = Cluster::builder().endpoints(meta.iter()).connect().await {
-                tracing::warn!(?meta, %error, "cannot reach the cluster; check the gateway's `meta` setting");
+                tracing::warn!(meta = meta.join(","), %error, "cannot reach the cluster; check the gateway's `meta` setting");
                 sleep(PROBE_INTERVAL).await;
             }
         };

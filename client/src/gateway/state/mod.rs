@@ -121,8 +121,8 @@ impl StateStore {
             if let Err(error) = saved
                 && !was_failing
             {
-                let directory = &self.directory;
-                tracing::error!(?directory, %error, "cannot record the clients; a restart would forget them");
+                let directory = self.directory.as_ref().and_then(|path| path.to_str());
+                tracing::error!(directory, %error, "cannot record the clients; a restart would forget them");
             }
             result
         })
