@@ -5,16 +5,16 @@ use std::time::Duration;
 
 /// How long a disk's operations take. The default takes no time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Speed {
+pub struct Speed {
     /// The seek time, which a sequential operation does not incur.
-    pub(crate) seek: Duration,
+    pub seek: Duration,
     /// `None` if transfers take no time.
-    pub(crate) bytes_per_second: Option<u64>,
+    pub bytes_per_second: Option<u64>,
 }
 
 impl Speed {
     /// A typical hard disk.
-    pub(crate) const HDD: Self =
+    pub const HDD: Self =
         Self { seek: Duration::from_millis(8), bytes_per_second: Some(150_000_000) };
 
     fn transfer(self, bytes: u64) -> Duration {
@@ -23,24 +23,24 @@ impl Speed {
     }
 
     /// The time of an operation that has to seek.
-    pub(crate) fn random(self, bytes: u64) -> Duration {
+    pub fn random(self, bytes: u64) -> Duration {
         self.seek + self.transfer(bytes)
     }
 }
 
 /// A disk's position and queue. Times are relative to any fixed origin.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Arm {
+pub struct Arm {
     head: Option<u64>,
     /// The end of the last queued operation.
-    pub(crate) free_at: Duration,
+    pub free_at: Duration,
     /// The total time of all operations.
-    pub(crate) busy: Duration,
+    pub busy: Duration,
 }
 
 impl Arm {
     /// Queues an operation, and returns its completion time. An operation of zero bytes only waits for the queue.
-    pub(crate) fn serve(&mut self, speed: Speed, now: Duration, at: u64, bytes: u64) -> Duration {
+    pub fn serve(&mut self, speed: Speed, now: Duration, at: u64, bytes: u64) -> Duration {
         self.free_at = self.free_at.max(now);
         if bytes > 0 {
             let seeks = self.head.replace(at.wrapping_add(bytes)) != Some(at);

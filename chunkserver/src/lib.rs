@@ -7,7 +7,7 @@
 //! | [`replica`] | the replication protocol, as a pure state machine |
 //! | `clock` | the real and the simulated [`Clock`] |
 //! | `hash` | a fast hash for integer keys |
-//! | `arm` | the timing of a disk with one arm, for emulation and estimates |
+//! | [`arm`] | the timing of a disk with one arm, for emulation and estimates |
 //! | `sharing` | fair sharing of devices and bounded resources among volumes, as pure state machines |
 //! | `budget` | when background work may use a device |
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
@@ -23,7 +23,7 @@
 //! incoming frames enforce INV-SUM. Each queue has a size limit (INV-BOUND). See
 //! docs/internals/invariants.md.
 
-mod arm;
+pub mod arm;
 pub mod budget;
 mod clock;
 pub mod config;

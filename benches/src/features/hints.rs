@@ -170,7 +170,7 @@ fn hints(requests: &[Request]) -> Vec<u32> {
                 bytes: end(request).min((index + 1) * SEGMENT_BYTES) - start,
                 is_read: request.is_read,
             };
-            tiering.add_segment(access.segment);
+            tiering.inventory.add_segment(access.segment);
             tiering.access(now, &access, &OneDevice);
             last_index = last_index.max(index as u32);
         }
@@ -178,7 +178,7 @@ fn hints(requests: &[Request]) -> Vec<u32> {
     let mut visited = Vec::new();
     for index in 0..=last_index {
         let first = index * (SEGMENT_BYTES / CHUNK_BYTES) as u32;
-        let counts = tiering.visits((0, index), now);
+        let counts = tiering.inventory.visits((0, index), now);
         visited.extend(counts.map(|(chunk, visits)| (first + u32::from(chunk), visits)));
     }
     rank_by_visits(&mut visited);

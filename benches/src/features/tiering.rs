@@ -184,8 +184,8 @@ fn policy_cost() {
     let mut random = StdRng::seed_from_u64(1);
     let room = |capacity| Some(Room { capacity, ..Room::default() });
     policy.set_rooms([room(102 << 10), None, room(1 << 20)]);
-    (0..1_024).for_each(|index| policy.add_segment((1, index)));
-    while policy.surveys() == 0 {
+    (0..1_024).for_each(|index| policy.inventory.add_segment((1, index)));
+    while policy.chunks.surveys() == 0 {
         policy.tick(Duration::ZERO, &Tebibyte);
     }
     let began = Instant::now();

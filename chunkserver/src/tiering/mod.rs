@@ -1,10 +1,16 @@
-//! Decides which chunks belong on which tier. Nothing here reads a clock or does I/O, so the shard and the trace
-//! replay run the same policy.
+//! Decides which chunks belong on which tier. Nothing here reads a clock or does I/O, so the shard and the crate
+//! `tidewater-replay` run the same policy.
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `heat` | the 12-byte record of a chunk's accesses |
-//! | `table` | the records of each segment, and their stored form |
+//! | `policy` | [`ShardTiering`], which passes requests to the parts below and orders their moves |
+//! | `chunks` | [`ChunkPolicy`]: the promotion and eviction of whole chunks |
+//! | `pieces` | [`PieceCache`]: clean copies of small parts of slow chunks; `FlashShare`: their share of the tier |
+//! | `prefetcher` | [`Prefetcher`]: promotions ahead of readers |
+//! | `inventory` | [`Inventory`]: the chunks, volumes and tiers, which all parts read |
+//! | `access`, `tiers`, `volume` | a request, the space of each tier, and a volume's rule and statistics |
+//! | `heat`, `table` | the 12-byte record of a chunk's accesses, and the stored form of a segment's records |
+//! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
 //! | `streams` | detection of sequential readers |
 //! | `history` | the order of a segment's cold reads, and what followed each |
 //! | `prediction` | the scoring of guesses, and their benefit |
@@ -12,46 +18,45 @@
 //! | `waits` | the waiting that moves cause on the slowest tier |
 //! | `payback` | whether promoting on a miss pays off for a volume |
 //! | `shadow` | whether recency or frequency should rank the chunks |
-//! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
-//! | `volume` | a volume's rule and statistics |
-//! | `survey` | the periodic pass over all chunks |
-//! | `pieces` | clean copies of small parts of slow chunks |
-//! | `policy` | the choice of moves |
-//! | `budget` | the byte budget of a replay |
-//! | [`replay`] | evaluation on block traces |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod budget;
+mod access;
+mod chunks;
 mod classes;
 mod clustering;
 mod heat;
 mod history;
+mod inventory;
 mod ledger;
 mod payback;
 mod pieces;
 mod policy;
 mod prediction;
-pub mod replay;
+mod prefetcher;
 mod shadow;
 mod streams;
-mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
+mod tiers;
 mod volume;
 mod waits;
 
-pub use budget::Budget;
+pub use access::Access;
+pub use chunks::{ChunkPolicy, Move};
 pub use classes::{Classes, Features};
 pub use clustering::fit;
-#[cfg(test)]
-pub(crate) use pieces::PIECE_SLOTS_DEFAULT;
-pub(crate) use pieces::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run, Source};
-pub use policy::{Access, Move, Room, ShardTiering};
+pub use inventory::Inventory;
+pub use pieces::{CHUNK_PIECES, PIECE_BYTES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source};
+pub use policy::ShardTiering;
 pub(crate) use prediction::Benefit;
+pub use prediction::{Predictor, Terms};
+pub use prefetcher::Prefetcher;
+pub use streams::{Seen, Streams};
 pub use table::{ChunkId, Location, Placement, SegmentKey};
+pub use tiers::Room;
 pub use volume::{Census, Rule};
-pub(crate) use waits::Timing;
+pub use waits::Timing;
 
 /// Number of tiers. Tier 0 is NVMe, 1 is SSD and 2 is HDD.
 pub const TIERS: usize = 3;

@@ -100,7 +100,7 @@ impl Record {
 
 /// The conditions under which guesses are judged.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub struct Terms {
     /// The share of its guesses that a kind must win to save more waiting than it causes.
     pub(super) break_even: f32,
     /// The waiting that a correct guess saves besides that of the first read, in misses.
@@ -111,7 +111,7 @@ pub(super) struct Terms {
 
 impl Terms {
     /// The terms of a large tier, on which moves delay nobody.
-    pub(super) const FREE: Self = Self { break_even: 0.0, further_saving: 0.0, capacity: u64::MAX };
+    pub const FREE: Self = Self { break_even: 0.0, further_saving: 0.0, capacity: u64::MAX };
 }
 
 /// A guess that has not been scored yet.
@@ -125,7 +125,7 @@ struct Open {
 
 /// The prediction state of one shard. A volume or segment takes memory only after its first cold read.
 #[derive(Debug, Default)]
-pub(super) struct Predictor {
+pub struct Predictor {
     histories: BTreeMap<SegmentKey, History>,
     volumes: BTreeMap<u64, Box<Record>>,
     open: VecDeque<Open>,
@@ -143,7 +143,7 @@ pub(super) struct Predictor {
 impl Predictor {
     /// Records a read of a chunk in a segment that stores `stored` chunks. Returns the chunks to promote or keep, the
     /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier.
-    pub(super) fn read(
+    pub fn read(
         &mut self,
         id: ChunkId,
         is_miss: bool,
@@ -244,7 +244,7 @@ impl Predictor {
     }
 
     /// Records that a promotion on a guess has started.
-    pub(super) fn promoted(&mut self, id: ChunkId) {
+    pub fn promoted(&mut self, id: ChunkId) {
         self.unread.insert(id);
         let record = self.volumes.entry(id.segment.0).or_default();
         record.benefit.promotions += 1;
@@ -252,7 +252,7 @@ impl Predictor {
     }
 
     /// Records that a chunk has left the fastest tier, or has failed to reach it.
-    pub(super) fn evicted(&mut self, id: ChunkId) {
+    pub fn evicted(&mut self, id: ChunkId) {
         if self.unread.remove(&id) {
             self.volumes.entry(id.segment.0).or_default().benefit.wasted += 1;
         }
@@ -263,7 +263,8 @@ impl Predictor {
         self.coverage > LEADING_COVERAGE
     }
 
-    pub(super) fn is_unread(&self, id: ChunkId) -> bool {
+    /// Whether the chunk was promoted on a guess, and has not been read since.
+    pub fn is_unread(&self, id: ChunkId) -> bool {
         self.unread.contains(&id)
     }
 

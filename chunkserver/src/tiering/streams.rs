@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use tidewater_proto::geometry::SNAPSHOT_AREA;
 
-use super::{CHUNK_BYTES, policy::Access, table::SegmentKey};
+use super::{CHUNK_BYTES, Access, table::SegmentKey};
 
 /// Streams followed per shard.
 const STREAMS: usize = 32;
@@ -34,23 +34,24 @@ struct Stream {
 
 /// What an access revealed.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub struct Seen {
     pub(super) is_sequential: bool,
     /// Chunks to promote now.
-    pub(super) ahead: Range<u64>,
+    pub ahead: Range<u64>,
     /// The chunk that the stream has just left.
     pub(super) passed: Option<u64>,
 }
 
+/// The sequential readers and writers of one shard.
 #[derive(Debug, Default)]
-pub(super) struct Streams {
+pub struct Streams {
     all: [Stream; STREAMS],
     hand: usize,
 }
 
 impl Streams {
     /// Reads ahead far enough to cover a move that takes `delay`, for a fastest tier of `capacity` chunks.
-    pub(super) fn observe(
+    pub fn observe(
         &mut self,
         now: Duration,
         access: &Access,

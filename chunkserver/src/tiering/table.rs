@@ -30,7 +30,7 @@ pub struct ChunkId {
 
 impl ChunkId {
     /// The chunk's address in a model of a disk, on which each volume is contiguous.
-    pub(super) fn position(self) -> u64 {
+    pub fn position(self) -> u64 {
         let (volume, index) = self.segment;
         volume << 48 ^ ((u64::from(index) << 30) + u64::from(self.chunk) * CHUNK_BYTES)
     }

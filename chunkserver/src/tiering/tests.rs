@@ -11,7 +11,6 @@ use proptest::prelude::*;
 
 use super::{
     classes::{COLD, HOT, WARM},
-    replay::{Request, Setup, replay},
     *,
 };
 
@@ -80,7 +79,7 @@ impl Model {
         let mut model =
             Self { policy, chunks: Chunks::default(), capacities, used: [0; TIERS], now, moves: 0 };
         for volume in [1, 2] {
-            model.policy.add_segment((volume, 0));
+            model.policy.inventory.add_segment((volume, 0));
             (0..chunks).for_each(|chunk| model.put(id(volume, chunk), 2));
         }
         model.wait(1);
@@ -156,7 +155,7 @@ impl Model {
     }
 
     fn census(&self, volume: u64) -> Census {
-        *self.policy.census().find(|(id, _)| *id == volume).expect("tracked").1
+        *self.policy.inventory.census().find(|(id, _)| *id == volume).expect("tracked").1
     }
 }
 
@@ -245,7 +244,7 @@ fn classes_choose_the_tier_of_demoted_chunks() {
     (20..30).for_each(|chunk| model.put(id(1, chunk), 0));
     model.heat(&[1], 10..20, 8);
     model.heat(&[1], 0..10, 100);
-    model.policy.set_classes(fit(model.policy.samples().to_vec()));
+    model.policy.inventory.classes = fit(model.policy.chunks.samples().to_vec());
     model.capacities[0] = 10;
     model.wait(3);
     assert_eq!(model.census(1).classes, [10, 10, 80]);
@@ -276,14 +275,14 @@ fn clustering_handles_empty_tiny_and_uniform_samples() {
 #[test]
 fn deferral_holds_back_expired_chunks_but_not_pinned_ones() {
     let mut model = Model::new([99, 0, 999], 40);
-    model.policy.set_deferring(true);
+    model.policy.inventory.is_deferring = true;
     model.rule(1, Rule { pin: Some(0), ..Rule::default() });
     model.wait(5);
     assert_eq!(model.count(1, 0..40, 0), 40);
     model.rule(1, Rule { cold_after: Some(Duration::from_secs(20)), ..Rule::default() });
     model.wait(60);
     assert_eq!(model.count(1, 0..40, 0), 40);
-    model.policy.set_deferring(false);
+    model.policy.inventory.is_deferring = false;
     model.wait(5);
     assert_eq!(model.count(1, 0..40, 0), 0);
 }
@@ -302,7 +301,7 @@ fn pins_quotas_expiry_and_drains_are_enforced() {
 
     model.rule(1, Rule { quota_ratio: Some(4.0 / model.census(1).demand), ..Rule::default() });
     model.heat(&[1], 0..10, 20);
-    assert_eq!((model.count(1, 0..40, 0), model.policy.home_tier(1)), (4, Some(2)));
+    assert_eq!((model.count(1, 0..40, 0), model.policy.inventory.home_tier(1)), (4, Some(2)));
 
     model.chunks.draining = Some(0);
     model.heat(&[2], 0..20, 10);
@@ -326,43 +325,6 @@ fn imported_heat_promotes_the_working_set_without_any_request() {
 fn a_stored_chunk_costs_under_16_bytes() {
     let model = Model::new([20, 0, 9_999], 1_024);
     assert!(model.policy.memory_bytes() <= 16 * 2 * 1_024);
-}
-
-#[test]
-fn the_budget_limits_moves() {
-    let moves = |mib: u64| {
-        let mut budget = Budget::default();
-        let mut moves = 0;
-        for tick in 1..=400 {
-            while budget.allows(Duration::from_millis(25 * tick), mib << 20) {
-                budget.charge();
-                moves += 1;
-            }
-        }
-        moves
-    };
-    // The bucket may be in debt by one chunk.
-    assert_eq!([32, 16, 2].map(moves), [321, 161, 21]);
-}
-
-#[test]
-fn the_replay_charges_every_policy_the_same_delay() {
-    // One pass over 200 chunks at one chunk per second.
-    let request = |n: u64| Request {
-        time_us: n * 62_500,
-        offset: n << 16,
-        bytes: 1 << 16,
-        volume: 0,
-        is_read: true,
-    };
-    let requests: Vec<_> = (0..200 * 16).map(request).collect();
-    let hits = |delay| {
-        let setup = Setup { fast_share: 0.25, delay, bytes_per_second: 64 << 20 };
-        let scores = replay(&requests, setup).scores;
-        scores.iter().map(|score| (score.hit_ratio * 16.0).round() as u8).collect::<Vec<_>>()
-    };
-    assert_eq!(hits(Duration::ZERO), [16, 0, 15, 0, 16, 16, 16]);
-    assert_eq!(hits(Duration::from_secs(2)), [16, 0, 0, 0, 16, 16, 16]);
 }
 
 proptest! {

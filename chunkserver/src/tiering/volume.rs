@@ -123,6 +123,11 @@ impl Volume {
         Some((self.rule.quota_ratio? * self.census.demand).round() as i64 - self.fast_chunks)
     }
 
+    /// Pins, quotas and expiry are defined on chunks, so pieces would evade them.
+    pub(super) fn allows_pieces(&self) -> bool {
+        self.rule.pin.is_none() && self.rule.quota_ratio.is_none() && self.rule.cold_after.is_none()
+    }
+
     pub(super) fn is_expired(&self, heat: Heat, now: Ticks) -> bool {
         self.rule.cold_after.is_some_and(|after| heat.age_seconds(now) >= after.as_secs_f32())
     }

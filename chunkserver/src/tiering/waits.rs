@@ -28,15 +28,18 @@ const QUEUE_MAX: Duration = Duration::from_millis(250);
 
 /// The timing of the slowest tier. By default, nothing takes time.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Timing {
-    pub(crate) speed: Speed,
+pub struct Timing {
+    /// The time for which an operation occupies the device.
+    pub speed: Speed,
     /// Added to each operation, without delaying the others.
-    pub(crate) latency: Duration,
+    pub latency: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     pub(super) timing: Timing,
+    /// The time that a promotion takes.
+    pub(super) delay: Duration,
     arm: Arm,
     /// The volume of the latest guess, and the end of its move on the device.
     guess: (u64, Duration),
@@ -57,6 +60,10 @@ pub(super) struct Waits {
 }
 
 impl Waits {
+    pub(super) fn new(delay: Duration) -> Self {
+        Self { delay, ..Self::default() }
+    }
+
     /// The time that a small read waits for an idle device.
     pub(super) fn miss(&self) -> Duration {
         self.timing.speed.seek + self.timing.latency

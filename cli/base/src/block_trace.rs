@@ -7,11 +7,11 @@ use std::{
     io::{self, Cursor, Read},
 };
 
-pub use tidewater_chunkserver::tiering::replay::Request;
 use tidewater_meta::predict::replay::{
     ReadError,
     text::{self, Row, Rows, SEPARATORS, quoted},
 };
+pub use tidewater_replay::Request;
 
 use self::numbers::Column;
 

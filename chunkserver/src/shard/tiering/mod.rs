@@ -118,7 +118,7 @@ impl Context<'_> {
 
 impl Tiering {
     pub(super) fn add(&mut self, segment: SegmentId) {
-        self.policy.add_segment(key(segment));
+        self.policy.inventory.add_segment(key(segment));
         self.unloaded.push(segment);
     }
 
@@ -128,13 +128,13 @@ impl Tiering {
 
     /// The chunks of a segment that clients use often, and have used `within` this time.
     pub(super) fn read_hot(&self, segment: SegmentId, now: Time, within: Duration) -> ChunkSet {
-        let hot = self.policy.frequent(key(segment), Duration::from_micros(now.0), within);
+        let hot = self.policy.inventory.frequent(key(segment), Duration::from_micros(now.0), within);
         hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
 
-    /// See [`ShardTiering::visits`].
+    /// See [`Inventory::visits`](crate::tiering::Inventory::visits).
     pub(super) fn visits(&self, segment: SegmentId, now: Time) -> Vec<(u16, u16)> {
-        self.policy.visits(key(segment), Duration::from_micros(now.0)).collect()
+        self.policy.inventory.visits(key(segment), Duration::from_micros(now.0)).collect()
     }
 
     /// Records a client request.
@@ -178,13 +178,15 @@ impl Tiering {
         let segment = key(replica.segment());
         let now = cx.uptime();
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
-            self.policy.discover(ChunkId { segment, chunk }, now, cx);
+            self.policy.inventory.discover(ChunkId { segment, chunk }, now, cx);
         }
         // Drop the cached pieces that the write covers. A former primary still has some, and a primary may have cached
         // more since the request arrived.
         let access =
             Access { segment, offset: extent.offset(), bytes: extent.len(), is_read: false };
-        self.policy.drop_pieces(&access);
+        if let Some(pieces) = &mut self.policy.pieces {
+ access.chunks().for_each(|chunk| pieces.write(&access, chunk, false));
+}
     }
 
     /// Merges the heat that a primary has sent.
@@ -209,9 +211,9 @@ impl Tiering {
         };
         let rules: BTreeMap<_, _> = orders.rules.iter().map(|r| (r.volume, rule(r))).collect();
         self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
-        self.policy.set_classes(classes.clone());
-        self.policy.set_drain_only(orders.off);
-        self.policy.set_warms_secondaries(cx.contents.store.config.warm_secondaries);
+        self.policy.inventory.classes.clone_from(classes);
+        self.policy.inventory.drain_only = orders.off;
+        self.policy.inventory.warms_secondaries = cx.contents.store.config.warm_secondaries;
         self.policy.set_timing(space::timing(cx.contents.devices()));
         self.off = orders.off;
         self.may_move = orders.move_bytes_per_second > 0;
@@ -225,8 +227,8 @@ impl Tiering {
 
     fn update_homes(&mut self, cx: &mut Context<'_>) {
         let Self { policy, homes, .. } = self;
-        let home = |(volume, _)| Some((volume, policy.home_tier(volume)?));
-        let old = std::mem::replace(homes, policy.census().filter_map(home).collect());
+        let home = |(volume, _)| Some((volume, policy.inventory.home_tier(volume)?));
+        let old = std::mem::replace(homes, policy.inventory.census().filter_map(home).collect());
         // A new replica gets its home tier in `load_heat`, so update only the volumes whose home tier has changed.
         let volumes = old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys());
         for &volume in volumes.filter(|volume| old.get(volume) != homes.get(volume)) {
@@ -244,10 +246,10 @@ impl Tiering {
         if !self.unloaded.is_empty() {
             return;
         }
-        self.policy.set_deferring(cx.pace.is_deferring());
+        self.policy.inventory.is_deferring = cx.pace.is_deferring();
         self.update_rooms(cx);
         pieces::shrink(&mut self.policy, cx);
-        let surveys = self.policy.surveys();
+        let surveys = self.policy.chunks.surveys();
         self.policy.tick(now, cx);
         for _ in 0..cx.replicas.burst(*cx.ticks) {
             self.share_heat(cx, now);
@@ -258,11 +260,11 @@ impl Tiering {
         }
         self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.
-        if self.policy.surveys() > surveys && cx.has_several_devices() {
+        if self.policy.chunks.surveys() > surveys && cx.has_several_devices() {
             let is_drained =
                 |device: &Device| device.is_draining() && device.room().0 < device.room().1;
             let wanted =
-                self.policy.wants_destage() || cx.contents.devices().iter().any(is_drained);
+                self.policy.chunks.wants_destage() || cx.contents.devices().iter().any(is_drained);
             if wanted {
                 cx.events.push(ShardEvent::Destage);
             }
@@ -289,7 +291,7 @@ impl Tiering {
         let Some(segment) = self.unshared.next(now, SHARE_PERIOD) else { return };
         self.unsaved.insert(segment);
         let Some(record) = cx.replicas.records.get(&segment) else { return };
-        let Some(records) = self.policy.export_with_pieces(key(segment), now) else { return };
+        let Some(records) = self.policy.export(key(segment), now) else { return };
         let (volume, index) = key(segment);
         let frame = Frame::Heat(Box::new(rpc::HeatBody { volume, index, records: records.into() }));
         for other in record.members.iter().chain(&record.learners) {
@@ -313,7 +315,7 @@ impl Tiering {
         }
         if let Some(segment) = unsaved.next(now, SAVE_PERIOD).filter(|_| is_tiered)
             && let Some(&replica) = cx.replicas.by_segment.get(&segment)
-            && let Some(records) = self.policy.export_with_pieces(key(segment), now)
+            && let Some(records) = self.policy.export(key(segment), now)
         {
             cx.destaging.save_heat(cx.contents, replica, records);
         }
@@ -322,11 +324,11 @@ impl Tiering {
     fn update_rooms(&mut self, cx: &Context<'_>) {
         let Self { policy, moving, .. } = self;
         let moving = moving.values().map(|moving| moving.wanted);
-        let piece_slots = if policy.has_pieces() { cx.reads.pieces.slot_count() } else { 0 };
+        let piece_slots = if policy.pieces.is_some() { cx.reads.pieces.slot_count() } else { 0 };
         policy.set_rooms(space::rooms(
             &cx.contents.store,
             &moving,
-            policy.residents(),
+            policy.inventory.residents,
             piece_slots,
         ));
     }
@@ -359,7 +361,7 @@ impl Tiering {
             let mut pay = |at: &mut usize| {
                 let device = &cx.contents.devices()[*at];
                 // A queued speculative promotion may use an idle device, even though the budget would leave that time to clients.
-                let takes_idle_time = self.policy.has_guesses() && device.is_idle();
+                let takes_idle_time = self.policy.prefetcher.has_guesses() && device.is_idle();
                 takes_idle_time && cx.pace.allowance.admit_idle_move(&mut device.budget(), time)
                     || cx.pace.admit(device, time, Work::Move)
             };
@@ -401,7 +403,7 @@ impl Tiering {
                 self.policy.copies(now, wanted);
             }
             self.moving.insert(self.last_tag, Moving { wanted, began: now, copies });
-            if wanted.to < wanted.from && self.policy.is_guessed(wanted.chunk) {
+            if wanted.to < wanted.from && self.policy.prefetcher.is_guessed(wanted.chunk) {
                 self.guess = Some(wanted.chunk);
             }
         }

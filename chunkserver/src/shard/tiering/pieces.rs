@@ -18,9 +18,10 @@ pub(super) fn enable(policy: &mut ShardTiering, cx: &Context<'_>) {
         .iter()
         .any(|device| store.is_slow(device) && !device.is_draining() && !device.has_failed())
     {
-        return policy.disable_pieces();
+        policy.pieces = None;
+return;
     }
-    if policy.has_pieces() {
+    if policy.pieces.is_some() {
         return;
     }
     let fastest = devices.iter().filter(|device| device.tier() == devices[0].tier());
@@ -51,13 +52,15 @@ pub(super) fn access(
 /// Reports loaded and lost pieces to the policy, and removes the pieces that the policy has dropped. Must be called
 /// after each fill or load, because the policy may already have evicted some of the new pieces.
 pub(super) fn reconcile(policy: &mut ShardTiering, cx: &mut Context<'_>) {
-    for event in cx.reads.pieces.take_events() {
+    let events = cx.reads.pieces.take_events();
+    let Some(pieces) = &mut policy.pieces else { return };
+    for event in events {
         match event {
-            PieceEvent::Ready(id) => policy.loaded(id),
-            PieceEvent::Lost(id) => policy.lost(id),
+            PieceEvent::Ready(id) => pieces.loaded(id),
+            PieceEvent::Lost(id) => pieces.lost(id),
         }
     }
-    for id in policy.take_dropped() {
+    for id in pieces.take_dropped() {
         cx.reads.pieces.remove(id);
     }
 }
@@ -65,13 +68,14 @@ pub(super) fn reconcile(policy: &mut ShardTiering, cx: &mut Context<'_>) {
 /// Frees the slots that pieces occupy beyond the policy's limit.
 pub(super) fn shrink(policy: &mut ShardTiering, cx: &mut Context<'_>) {
     reconcile(policy, cx);
-    cx.reads.pieces.limit(policy.piece_room());
+    cx.reads.pieces.limit(policy.pieces.as_ref().map_or(0, |pieces| pieces.room()));
     reconcile(policy, cx);
 }
 
 /// Starts loading the next pieces if their device is idle, so that a client's cache miss waits for one load at most.
 pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
-    let Some(chunk) = policy.next_loaded_chunk() else { return };
+    let Some(pieces) = &mut policy.pieces else { return };
+    let Some(chunk) = pieces.next_loaded_chunk() else { return };
     let contents = cx.contents;
     let replica_of = |segment| cx.replicas.by_segment.get(&segment_id(segment)).copied();
     let device_of = |replica, chunk: u16| contents.device_for(replica, chunk.into());
@@ -82,7 +86,7 @@ pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
             return;
         }
     }
-    let Some(run) = policy.next_load(cx.uptime()) else { return };
+    let Some(run) = pieces.next_load(cx.uptime(), &policy.inventory) else { return };
     let chunk = run.first().chunk();
     cx.reads.pieces.want(&run);
     reconcile(policy, cx);

@@ -11,15 +11,15 @@
 //! | `neighbours` | which nearby pieces are worth reading with a miss |
 //! | `guesses` | which distant pieces are read next |
 //! | `share` | the division of the tier between pieces and chunks |
-//! | `contest` | whether the load gains from pieces at all |
+//! | `scope` | the slots and the chunks that promotions leave to pieces |
 
 mod admission;
 mod cache;
-mod contest;
 mod counts;
 mod guesses;
 mod neighbours;
 mod run;
+mod scope;
 mod share;
 
 use std::{
@@ -28,17 +28,17 @@ use std::{
     time::Duration,
 };
 
-use super::{ChunkId, SegmentKey, Timing, prediction::Predictor};
+use super::{Access, ChunkId, Inventory, SegmentKey, Timing, prediction::Predictor};
 use admission::Admission;
 use cache::Cache;
-use contest::Contest;
 use guesses::Guesses;
 use neighbours::Neighbours;
-pub(crate) use run::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run};
-use share::Share;
+pub use run::{CHUNK_PIECES, PIECE_BYTES, PieceId, Run};
+pub(super) use scope::PieceScope;
+use share::FlashShare;
 
 /// The slots that a shard with default memory may fill with pieces.
-pub(crate) const PIECE_SLOTS_DEFAULT: u64 = 3_276;
+pub const PIECE_SLOTS_DEFAULT: u64 = 3_276;
 /// Loads that may wait for the disk. The oldest is dropped.
 const LOADS_MAX: usize = 32;
 /// Weight of the newest sample in the share of hurried reads, and in their length.
@@ -46,9 +46,10 @@ const SAMPLE_WEIGHT: f32 = 1.0 / 32.0;
 
 /// Where a read gets its part of one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub enum Source {
     /// The chunk's own device.
     Chunk,
+    /// Resident pieces.
     Pieces,
     /// The slowest tier supplies this run, which then becomes pieces. Resident pieces have the rest of the part.
     Fill(Run),
@@ -64,9 +65,7 @@ pub(super) struct Reader<'a> {
     pub(super) is_slow: bool,
     /// Whether the read continues a stream.
     pub(super) is_sequential: bool,
-    pub(super) predicts: bool,
-    /// Whether a chunk is on the slowest tier, and not about to leave it.
-    pub(super) is_loadable: &'a dyn Fn(ChunkId) -> bool,
+    pub(super) inventory: &'a Inventory,
 }
 
 /// Pieces to read in the disk's idle time.
@@ -87,21 +86,16 @@ impl Load {
 
 /// The pieces of one shard.
 ///
-/// While chunks lead the [`Contest`], the pieces are *inactive*: the store holds none, and the cache only simulates a
+/// While chunks have the whole tier, the pieces are *inactive*: the store holds none, and the cache only simulates a
 /// whole tier of them, to notice when the load changes.
 #[derive(Debug)]
-pub(super) struct Pieces {
+pub struct PieceCache {
     cache: Cache,
     admission: Admission,
     neighbours: Neighbours,
     guesses: Guesses,
-    share: Share,
-    contest: Contest,
+    share: FlashShare,
     timing: Timing,
-    /// The most slots that pieces may fill.
-    slots_max: u64,
-    /// The slots of the fastest tier that chunks leave free.
-    room: u64,
     /// The segments whose reads this server has served since it last heard from another primary.
     served: BTreeSet<SegmentKey>,
     /// The mean number of pieces in a read that misses. A guess names only the first.
@@ -116,22 +110,19 @@ pub(super) struct Pieces {
     cold_at: Option<Duration>,
     /// The share of such reads whose successor arrived before a load could have ended.
     hurried: f32,
-    /// The wait of the latest read in misses, until the contest has counted it.
+    /// The wait of the latest read in misses, until it has been [compared](Self::compare).
     wait: Option<f32>,
 }
 
-impl Pieces {
+impl PieceCache {
     pub(super) fn new(slots: u64, timing: Timing) -> Self {
         Self {
             cache: Cache::new(slots as usize * CHUNK_PIECES as usize),
             admission: Admission::default(),
             neighbours: Neighbours::default(),
             guesses: Guesses::new(timing.speed.seek + timing.latency),
-            share: Share::new(slots),
-            contest: Contest::new(slots),
+            share: FlashShare::new(slots),
             timing,
-            slots_max: slots,
-            room: 0,
             served: BTreeSet::new(),
             miss_length: 1.0,
             loads: VecDeque::new(),
@@ -143,37 +134,33 @@ impl Pieces {
         }
     }
 
-    pub(super) fn is_active(&self) -> bool {
-        self.contest.pieces_lead()
+    fn is_active(&self) -> bool {
+        self.share.pieces_lead()
     }
 
-    /// The slots to which pieces are entitled. They also use any others that are free.
-    pub(super) fn slots(&self) -> u64 {
-        if self.is_active() { self.share.slots(self.cache.len()) } else { 0 }
+    pub(super) fn share_mut(&mut self) -> &mut FlashShare {
+        &mut self.share
     }
 
-    /// See [`Share::set_usable`].
-    pub(super) fn set_usable(&mut self, usable: u64, due: u64) {
-        self.share.set_usable(usable, due);
+    /// The slots that the store's pieces may occupy.
+    pub(crate) fn room(&self) -> u64 {
+        self.share.room()
     }
 
-    pub(super) fn room(&self) -> u64 {
-        self.room
-    }
-
-    /// Sets the slots that chunks leave `spare`. New chunks take slots without asking, so pieces keep their entitlement while
-    /// demotions can restore it.
-    pub(super) fn set_room(&mut self, spare: u64, can_demote: bool) {
-        let held = self.cache.len().div_ceil(CHUNK_PIECES as usize) as u64;
-        self.room = if can_demote { spare.max(held.min(self.slots())) } else { spare };
+    /// Call this after the free space of the tiers has changed. `can_demote` applies to the fastest tier.
+    pub(super) fn update_room(&mut self, inventory: &Inventory, can_demote: bool) {
+        let fastest = inventory.tiers.fastest();
+        let has_flash = !inventory.drain_only && fastest < inventory.tiers.slowest();
+        let spare = if has_flash { inventory.tiers.spare(fastest) } else { 0 };
+        self.share.set_room(spare, can_demote && inventory.is_flash_scarce(), self.cache.len());
         self.evict_excess();
     }
 
     /// Whether pieces serve a slow chunk's readers at least as well as its promotion to a tier of `capacity` slots would.
-    pub(super) fn suffice_for(&self, chunk: ChunkId, capacity: u64) -> bool {
+    fn suffice_for(&self, chunk: ChunkId, capacity: u64) -> bool {
         // Each cached piece needs an index entry in memory. If that index fills up before the flash
         // does, only whole chunks can use the remaining flash.
-        let is_out_of_memory = self.slots_max < capacity && self.cache.is_nearly_full();
+        let is_out_of_memory = self.share.slots_max() < capacity && self.cache.is_nearly_full();
         // A whole chunk takes the same space, but needs less memory and survives a restart.
         let is_complete = || Run::of_chunk(chunk).ids().all(|id| self.cache.is_read(id));
         self.is_active()
@@ -195,8 +182,13 @@ impl Pieces {
         self.served.remove(&segment);
     }
 
-    /// Records a read, and returns its source.
-    pub(super) fn read(&mut self, run: &Run, reader: &Reader<'_>) -> Source {
+    /// Records the part of a read in one chunk, and returns its source.
+    pub(super) fn read(&mut self, access: &Access, chunk: ChunkId, reader: &Reader<'_>) -> Source {
+        let Some(volume) = reader.inventory.volumes.get(&chunk.segment.0) else { return Source::Chunk };
+        if !volume.allows_pieces() || !reader.inventory.is_flash_scarce() {
+            return Source::Chunk;
+        }
+        let run = &Run::of_access(access, chunk);
         if let Some(cold_at) = self.cold_at.take_if(|at| *at < reader.time) {
             let is_hurried = reader.time < cold_at + reader.delay;
             self.hurried += SAMPLE_WEIGHT * (f32::from(is_hurried) - self.hurried);
@@ -215,7 +207,7 @@ impl Pieces {
             return Source::Chunk;
         }
         let source = self.choose_source(run, reader);
-        if self.is_active() && reader.predicts {
+        if self.is_active() && !volume.rule.no_prediction {
             self.guess_after(run, reader);
         }
         match &source {
@@ -250,7 +242,7 @@ impl Pieces {
     /// After a fill of a full cache, evicts the oldest retained piece if it is unread or on trial. Returns whether it does.
     fn replace_oldest(&mut self, run: &Run) -> bool {
         let residents = self.cache.len();
-        let victim = self.cache.oldest_retained().filter(|_| residents > self.piece_room());
+        let victim = self.cache.oldest_retained().filter(|_| residents > self.share.piece_room());
         let Some(victim) = victim else { return false };
         let is_replaced = self.cache.is_unread(victim)
             || self.admission.starts_trial(run.first(), victim, residents);
@@ -293,11 +285,11 @@ impl Pieces {
     fn guess_after(&mut self, run: &Run, reader: &Reader<'_>) {
         let cache = &self.cache;
         let missed = run.ids().find(|&id| !cache.contains(id) || cache.is_loading(id));
-        let is_absent = |id| !cache.contains(id) && (reader.is_loadable)(id.chunk());
+        let is_absent = |id| !cache.contains(id) && reader.inventory.stays_slow(id.chunk());
         for id in self.guesses.read(reader.time, run, missed, is_absent) {
             if self.cache.contains(id) {
                 self.cache.refresh(id);
-            } else if (reader.is_loadable)(id.chunk()) {
+            } else if reader.inventory.stays_slow(id.chunk()) {
                 self.queue(Load::Guess(id));
             }
         }
@@ -306,7 +298,7 @@ impl Pieces {
     /// Compares the wait of the latest read with its wait in a tier of the most frequently read chunks.
     pub(super) fn compare(&mut self, lfu_wait: Option<f32>) {
         let Some((wait, lfu_wait)) = self.wait.take().zip(lfu_wait) else { return };
-        if !self.contest.record(lfu_wait - wait) {
+        if !self.share.compare(lfu_wait - wait) {
             return;
         }
         self.loads.clear();
@@ -322,11 +314,11 @@ impl Pieces {
         }
     }
 
-    /// Drops the pieces that a write touches.
-    pub(super) fn write(&mut self, run: &Run, is_slow: bool) {
-        run.ids().for_each(|id| self.remove(id));
+    /// Drops the pieces that a write touches in one chunk. More space could have held a chunk that `is_slow`.
+    pub(crate) fn write(&mut self, access: &Access, chunk: ChunkId, is_slow: bool) {
+        Run::of_access(access, chunk).ids().for_each(|id| self.remove(id));
         if is_slow {
-            self.share.chunk_wanted(run.first().chunk());
+            self.share.chunk_wanted(chunk);
         }
     }
 
@@ -369,15 +361,13 @@ impl Pieces {
         self.loads.push_back(load);
     }
 
-    pub(super) fn next_loaded_chunk(&self) -> Option<ChunkId> {
+    /// The chunk whose pieces are next in line to be prefetched.
+    pub fn next_loaded_chunk(&self) -> Option<ChunkId> {
         self.loads.front().map(Load::chunk)
     }
 
-    pub(super) fn next_load(
-        &mut self,
-        time: Duration,
-        is_loadable: &dyn Fn(ChunkId) -> bool,
-    ) -> Option<Run> {
+    /// Starts the next load. Call it only while the slowest tier is idle.
+    pub fn next_load(&mut self, time: Duration, inventory: &Inventory) -> Option<Run> {
         while let Some(load) = self.loads.pop_front() {
             let wanted = match &load {
                 Load::Neighbours(run) => run.clone(),
@@ -389,7 +379,7 @@ impl Pieces {
                 }
             };
             let missing = self.cache.missing(&wanted);
-            let Some(run) = missing.filter(|run| is_loadable(run.first().chunk())) else {
+            let Some(run) = missing.filter(|run| inventory.stays_slow(run.first().chunk())) else {
                 continue;
             };
             if let Load::Guess(id) = load {
@@ -402,18 +392,21 @@ impl Pieces {
         None
     }
 
-    pub(super) fn loaded(&mut self, id: PieceId) {
+    /// Records that a piece has been read from the slow device and can now serve reads. It must not have been dropped meanwhile.
+    pub fn loaded(&mut self, id: PieceId) {
         self.cache.loaded(id);
     }
 
-    pub(super) fn lost(&mut self, id: PieceId) {
+    /// Records that the store no longer has a piece, or has failed to fill it.
+    pub(crate) fn lost(&mut self, id: PieceId) {
         // Inactive pieces are simulated, and the store cannot lose them.
         if self.is_active() {
             self.remove(id);
         }
     }
 
-    pub(super) fn take_dropped(&mut self) -> BTreeSet<PieceId> {
+    /// The pieces that have been dropped since the last call. They may include pieces of the latest fill or load.
+    pub fn take_dropped(&mut self) -> BTreeSet<PieceId> {
         std::mem::take(&mut self.dropped)
     }
 
@@ -430,14 +423,8 @@ impl Pieces {
         }
     }
 
-    /// The number of pieces that fit.
-    fn piece_room(&self) -> usize {
-        let slots = if self.is_active() { self.room.min(self.slots_max) } else { self.slots_max };
-        slots as usize * CHUNK_PIECES as usize
-    }
-
     fn evict_excess(&mut self) {
-        while let Some(victim) = self.cache.victim(self.piece_room()) {
+        while let Some(victim) = self.cache.victim(self.share.piece_room()) {
             self.evict(victim);
         }
     }

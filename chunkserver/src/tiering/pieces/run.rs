@@ -4,12 +4,14 @@ use std::ops::Range;
 
 use crate::tiering::{Access, CHUNK_BYTES, ChunkId, SegmentKey};
 
-pub(crate) const PIECE_BYTES: u64 = 64 << 10;
-pub(crate) const CHUNK_PIECES: u32 = (CHUNK_BYTES / PIECE_BYTES) as u32;
+/// The size of a piece.
+pub const PIECE_BYTES: u64 = 64 << 10;
+/// Pieces per chunk.
+pub const CHUNK_PIECES: u32 = (CHUNK_BYTES / PIECE_BYTES) as u32;
 
 /// A piece of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PieceId {
+pub struct PieceId {
     pub(crate) segment: SegmentKey,
     pub(crate) piece: u32,
 }
@@ -31,7 +33,7 @@ impl PieceId {
 
 /// Adjacent pieces of one chunk, which the disk reads in one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Run {
+pub struct Run {
     pub(crate) segment: SegmentKey,
     pub(crate) pieces: Range<u32>,
 }
@@ -43,7 +45,7 @@ impl Run {
     }
 
     /// The pieces that a request touches in one of its chunks.
-    pub(crate) fn of_access(access: &Access, id: ChunkId) -> Self {
+    pub fn of_access(access: &Access, id: ChunkId) -> Self {
         let start = (access.offset / PIECE_BYTES) as u32;
         let end = (access.offset + access.bytes).div_ceil(PIECE_BYTES) as u32;
         Self::within(id, start..end)
@@ -59,13 +61,14 @@ impl Run {
         PieceId { segment: self.segment, piece: self.pieces.start }
     }
 
-    pub(crate) fn ids(&self) -> impl DoubleEndedIterator<Item = PieceId> + use<> {
+    /// The pieces, in order.
+    pub fn ids(&self) -> impl DoubleEndedIterator<Item = PieceId> + use<> {
         let segment = self.segment;
         self.pieces.clone().map(move |piece| PieceId { segment, piece })
     }
 
     /// The run's position and length in the model of a disk.
-    pub(crate) fn extent(&self) -> (u64, u64) {
+    pub fn extent(&self) -> (u64, u64) {
         let offset = u64::from(self.pieces.start % CHUNK_PIECES) * PIECE_BYTES;
         let position = self.first().chunk().position().wrapping_add(offset);
         (position, self.pieces.len() as u64 * PIECE_BYTES)

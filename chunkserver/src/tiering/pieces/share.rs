@@ -2,10 +2,14 @@
 //!
 //! Each side has a *ghost list* of the data that it most recently lacked the space for. Both lists stand for the same number
 //! of bytes, so the boundary rests where a further slot is worth as much to either side.
+//!
+//! Chunks get the whole tier while a tier of the most frequently read chunks would wait less than pieces do. That happens if
+//! popularity is stable and spread evenly within each chunk: every fill then lengthens a miss, and evicts a more popular piece.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use super::{CHUNK_PIECES, ChunkId, PieceId};
+use crate::tiering::shadow::SLOTS_MAX;
 
 /// A ghost list stands for one in this many slots of the tier.
 const SLOTS_PER_GHOST: u64 = 8;
@@ -16,6 +20,10 @@ const SHARE_MIN: f64 = 0.03;
 /// The largest fraction of the usable flash that is set aside for prewarming. The split normally follows cache misses,
 /// but a volume has none before its forecast peak begins.
 const FORECAST_SHARE_MAX: f64 = 0.5;
+/// A change of sides refills the tier, so the other side must first lead by this many misses per sampled slot.
+const LEAD_PER_SLOT: f32 = 4.0;
+/// A smaller lead may be chance.
+const LEAD_MIN: f32 = 128.0;
 
 /// The newest of a sequence of ids.
 #[derive(Debug)]
@@ -48,17 +56,23 @@ impl<Id: Copy + Ord> Ghosts<Id> {
 }
 
 #[derive(Debug)]
-pub(super) struct Share {
+pub(in crate::tiering) struct FlashShare {
     pieces: Ghosts<PieceId>,
     chunks: Ghosts<ChunkId>,
     /// The slots to which pieces are entitled.
     target: f64,
     /// Upper bound on the slots for pieces, so that some flash always remains for whole chunks.
     limit: f64,
+    /// The most slots that pieces may fill.
     slots: f64,
+    /// The slots that chunks leave free.
+    room: u64,
+    pieces_lead: bool,
+    /// The waiting that the other side would have saved since it last trailed, in misses.
+    regret: f32,
 }
 
-impl Share {
+impl FlashShare {
     pub(super) fn new(slots: u64) -> Self {
         let ghosts = slots.div_ceil(SLOTS_PER_GHOST) as usize;
         let slots = slots as f64;
@@ -68,7 +82,46 @@ impl Share {
             target: slots / 2.0,
             limit: slots,
             slots,
+            room: 0,
+            pieces_lead: true,
+            regret: 0.0,
         }
+    }
+
+    pub(super) fn pieces_lead(&self) -> bool {
+        self.pieces_lead
+    }
+
+    /// Records the waiting that pieces save on one read, in misses. Returns whether the lead changes.
+    pub(super) fn compare(&mut self, saved: f32) -> bool {
+        self.regret = (self.regret + if self.pieces_lead { -saved } else { saved }).max(0.0);
+        let changes = self.regret > LEAD_MIN.max(LEAD_PER_SLOT * self.slots_max().min(SLOTS_MAX) as f32);
+        if changes {
+            self.pieces_lead = !self.pieces_lead;
+            self.regret = 0.0;
+        }
+        changes
+    }
+
+    pub(super) fn slots_max(&self) -> u64 {
+        self.slots as u64
+    }
+
+    pub(super) fn room(&self) -> u64 {
+        self.room
+    }
+
+    /// Sets the slots that chunks leave `spare`. New chunks take slots without asking, so the `residents` keep their
+    /// entitlement while demotions can restore it.
+    pub(super) fn set_room(&mut self, spare: u64, can_demote: bool, residents: usize) {
+        let held = residents.div_ceil(CHUNK_PIECES as usize) as u64;
+        self.room = if can_demote { spare.max(held.min(self.slots(residents))) } else { spare };
+    }
+
+    /// The number of pieces that fit. While chunks lead, the simulated pieces have the whole tier.
+    pub(super) fn piece_room(&self) -> usize {
+        let slots = if self.pieces_lead { self.room.min(self.slots_max()) } else { self.slots_max() };
+        slots as usize * CHUNK_PIECES as usize
     }
 
     /// Updates the upper bound on the slots for pieces. `usable` is the number of flash slots that pieces and whole chunks
@@ -76,7 +129,7 @@ impl Share {
     ///
     /// Other shards, pinned chunks and the reserve for new writes can leave far fewer slots than the tier has. If pieces
     /// could claim them all, a promotion would find neither a free slot nor a chunk to evict.
-    pub(super) fn set_usable(&mut self, usable: u64, due: u64) {
+    pub(in crate::tiering) fn set_usable(&mut self, usable: u64, due: u64) {
         let usable = usable as f64;
         let for_forecast = (due as f64).min(usable * FORECAST_SHARE_MAX);
         self.limit = usable - for_forecast.max(usable * SHARE_MIN);
@@ -86,7 +139,7 @@ impl Share {
     /// for stays with chunks.
     pub(super) fn slots(&self, residents: usize) -> u64 {
         let wanted = residents + self.pieces.numbers.len();
-        if wanted == 0 {
+        if wanted == 0 || !self.pieces_lead {
             return 0;
         }
         let with_headroom = wanted as f64 / f64::from(CHUNK_PIECES) + self.slots * SHARE_MIN;

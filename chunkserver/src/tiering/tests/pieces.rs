@@ -1,25 +1,11 @@
-//! Pieces beside chunks. The replay itself asserts that hits find their pieces, that writes drop them, and that they fit.
+//! Pieces beside chunks.
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::{
-    waits::{SETUP, passes, reads, scores},
-    *,
-};
-use crate::{
-    arm::Speed,
-    tiering::{
-        pieces::Source,
-        replay::{Score, replay_parts},
-    },
-};
+use super::{waits::passes, *};
+use crate::{arm::Speed, tiering::pieces::PieceScope};
 
 const PIECE: u64 = 64 << 10;
-
-/// The scores with pieces, with prediction and without it.
-fn hybrid(requests: &[Request], setup: Setup) -> [Score; 2] {
-    [replay(requests, setup).scores[0], replay_parts(requests, setup, &|_| ())[1]]
-}
 
 fn model() -> Model {
     model_with(32, 32)
@@ -34,6 +20,15 @@ fn model_with(flash: u64, piece_slots: u64) -> Model {
     model
 }
 
+fn pieces(model: &mut Model) -> &mut PieceCache {
+    model.policy.pieces.as_mut().unwrap()
+}
+
+/// The slots that promotions leave to pieces.
+fn reserved(model: &Model) -> u64 {
+    PieceScope::new(model.policy.pieces.as_deref(), &model.policy.inventory).slots()
+}
+
 /// Reads a block of volume 1, and completes its fill.
 fn read(model: &mut Model, offset: u64) -> Source {
     read_and_pause(model, offset, STEP)
@@ -44,9 +39,9 @@ fn read_and_pause(model: &mut Model, offset: u64, pause: Duration) -> Source {
     let mut source = Source::Chunk;
     model.policy.access_routed(model.now, &access, &model.chunks, |_, routed| source = routed);
     if let Source::Fill(run) = &source {
-        run.ids().for_each(|id| model.policy.loaded(id));
+        run.ids().for_each(|id| pieces(model).loaded(id));
     }
-    model.policy.take_dropped();
+    pieces(model).take_dropped();
     model.step(pause);
     source
 }
@@ -58,9 +53,9 @@ fn a_miss_fills_its_piece_until_a_write_or_the_removal_of_its_segment() {
     assert_eq!(read(&mut model, PIECE + BLOCK), Source::Pieces);
     read(&mut model, CHUNK_BYTES);
     model.access(1, CHUNK_BYTES, BLOCK, false);
-    assert_eq!(model.policy.take_dropped().len(), 1);
+    assert_eq!(pieces(&mut model).take_dropped().len(), 1);
     model.policy.remove_segment((1, 0));
-    assert!(model.policy.take_dropped().iter().any(|id| id.piece == 1));
+    assert!(pieces(&mut model).take_dropped().iter().any(|id| id.piece == 1));
 }
 
 #[test]
@@ -74,51 +69,18 @@ fn pins_take_precedence_over_pieces() {
 }
 
 #[test]
-fn a_miss_learns_to_read_the_neighbours_that_follow_it() {
-    for gap_us in [0, 50_000] {
-        // Each chunk is visited once, and read backwards, so that it is no stream.
-        let mut requests = reads((0..600).flat_map(|chunk| [3 * chunk; 3]), 4_096, gap_us);
-        for (request, piece) in requests.iter_mut().zip([6, 5, 4].into_iter().cycle()) {
-            request.offset += piece * PIECE;
-        }
-        let [_, score] = hybrid(&requests, SETUP);
-        assert!(score.slow_read_ratio < 0.34 && score.bytes_moved < 300 * CHUNK_BYTES, "{score:?}");
-    }
-}
-
-#[test]
-fn pieces_are_loaded_in_the_order_of_earlier_misses() {
-    let setup = Setup { fast_share: 0.01, ..SETUP };
-    let [with, without] = hybrid(&reads(passes(), 4_096, 30_000), setup);
-    assert!(3 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
-}
-
-#[test]
-fn streams_and_written_data_keep_the_benefit_of_chunks() {
-    let mut stream = reads([0; 2_000], PIECE as u32, 2_000);
-    (0..).zip(&mut stream).for_each(|(number, request)| request.offset = number * PIECE);
-    let mut rewritten = reads((0..200).chain((0..2_000).map(|n| n / 2 % 5)), 4_096, 30_000);
-    rewritten.iter_mut().step_by(2).for_each(|request| request.is_read = false);
-    for requests in [stream, rewritten] {
-        let [chunks] = scores(&requests, ["chunks-only"]);
-        let [both, _] = hybrid(&requests, SETUP);
-        assert!(both.mean_wait <= chunks.mean_wait, "{both:?} {chunks:?}");
-    }
-}
-
-#[test]
 fn flash_goes_to_the_side_whose_misses_it_would_prevent() {
     let mut model = model();
     let mut random = StdRng::seed_from_u64(1);
     for _ in 0..5_000 {
         read(&mut model, random.random_range(0..600) * CHUNK_BYTES);
     }
-    assert!(model.policy.reserved(0) > 28, "{}", model.policy.reserved(0));
+    assert!(reserved(&model) > 28, "{}", reserved(&model));
     for chunk in 900..1_000 {
         model.access(1, chunk * CHUNK_BYTES, BLOCK, false);
         read(&mut model, chunk * CHUNK_BYTES);
     }
-    assert!((1..12).contains(&model.policy.reserved(0)), "{}", model.policy.reserved(0));
+    assert!((1..12).contains(&reserved(&model)), "{}", reserved(&model));
 }
 
 /// Issues random reads to volume 1 over a working set larger than the flash, so that the piece cache grows to its limit.
@@ -135,7 +97,7 @@ fn a_stream_gets_flash_beside_pieces_on_a_partly_usable_device() {
     // taking the rest, and the second pins 100 chunks.
     for (flash, pinned) in [(100, 0), (200, 100)] {
         let mut model = model_with(flash, 200);
-        model.policy.add_segment((3, 0));
+        model.policy.inventory.add_segment((3, 0));
         model.rule(3, Rule { pin: Some(0), ..Rule::default() });
         (0..pinned).for_each(|chunk| model.put(id(3, chunk), 0));
         crowd_flash(&mut model, &mut StdRng::seed_from_u64(1), 10_000);
@@ -160,11 +122,11 @@ fn a_forecast_peak_takes_up_to_half_of_the_flash_from_pieces() {
         model.rule(2, Rule { prewarm: true, ..Rule::default() });
         crowd_flash(&mut model, &mut random, 1_000);
         assert_eq!(model.count(2, 0..working_set, 0), warmed);
-        assert!(model.policy.piece_room() <= 100 - warmed as u64);
+        assert!(pieces(&mut model).room() <= 100 - warmed as u64);
 
         model.rule(2, Rule::default());
         crowd_flash(&mut model, &mut random, 10_000);
-        assert!(model.policy.reserved(0) > 90, "{}", model.policy.reserved(0));
+        assert!(reserved(&model) > 90, "{}", reserved(&model));
     }
 }
 
@@ -175,7 +137,7 @@ fn pieces_yield_to_chunks_under_uniform_reads_and_return_for_scattered_ones() {
     for _ in 0..6_000 {
         read(&mut model, random.random_range(0..16_000) * PIECE);
     }
-    assert_eq!(model.policy.reserved(0), 0);
+    assert_eq!(reserved(&model), 0);
     let hits = passes()
         .into_iter()
         .filter(|chunk| read(&mut model, chunk * CHUNK_BYTES) == Source::Pieces);
@@ -219,12 +181,12 @@ fn a_load_does_not_evict_the_piece_whose_read_has_just_begun() {
     let mut loads = 0;
     for &offset in offsets.iter().cycle().take(8 * offsets.len()) {
         read(&mut model, offset);
-        if let Some(run) = model.policy.next_load(model.now) {
+        if let Some(run) = model.policy.pieces.as_mut().unwrap().next_load(model.now, &model.policy.inventory) {
             loads += 1;
-            run.ids().for_each(|id| model.policy.loaded(id));
+            run.ids().for_each(|id| pieces(&mut model).loaded(id));
         }
         let piece = PieceId { segment: (1, 0), piece: (offset / PIECE) as u32 };
-        assert!(!model.policy.take_dropped().contains(&piece), "after {loads} loads");
+        assert!(!pieces(&mut model).take_dropped().contains(&piece), "after {loads} loads");
     }
     assert!(loads > 200, "{loads} loads");
 }
@@ -245,8 +207,8 @@ fn a_new_rule_drops_the_pieces_that_would_evade_it() {
     let mut model = model();
     read(&mut model, 0);
     model.rule(1, Rule { pin: Some(2), ..Rule::default() });
-    assert_eq!(model.policy.take_dropped().len(), 1);
-    assert_eq!(model.policy.reserved(0), 0);
+    assert_eq!(pieces(&mut model).take_dropped().len(), 1);
+    assert_eq!(reserved(&model), 0);
 }
 
 #[test]
@@ -292,7 +254,7 @@ fn a_working_set_that_fits_moves_whole_after_its_pieces_took_the_flash() {
             read_and_pause(&mut model, random.random_range(0..15 * 256) * BLOCK, STEP / 3);
         }
         assert_eq!(model.count(1, 0..15, 0), 15, "seed {seed}");
-        assert_eq!(model.policy.reserved(0), 0, "seed {seed}");
+        assert_eq!(reserved(&model), 0, "seed {seed}");
     }
 }
 
@@ -306,11 +268,11 @@ fn a_secondary_warms_all_its_flash_with_chunks() {
         primary.wait(1);
     }
     assert_eq!(primary.count(1, 0..1_000, 0), 0);
-    let heat = primary.policy.export_with_pieces((1, 0), primary.now).unwrap();
+    let heat = primary.policy.export((1, 0), primary.now).unwrap();
     for has_pieces in [true, false] {
         let mut secondary = model();
         if !has_pieces {
-            secondary.policy.disable_pieces();
+            secondary.policy.pieces = None;
         }
         secondary.chunks.secondary = Some(1);
         secondary.policy.import((1, 0), &heat, secondary.now, &secondary.chunks);
@@ -334,33 +296,6 @@ fn new_chunks_do_not_displace_pieces_while_they_can_be_demoted() {
         model.put(id(2, chunk), 0);
     }
     model.step(STEP);
-    assert!(model.policy.take_dropped().is_empty());
+    assert!(pieces(&mut model).take_dropped().is_empty());
     assert!(model.used[0] <= 28, "{:?}", model.used);
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
-
-    #[test]
-    fn any_trace_keeps_the_pieces_consistent_with_the_store(
-        seed: u64,
-        chunks in 1_u64..100,
-        fast_share in 0.01..0.6,
-        gap_us in 1_u64..100_000,
-    ) {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut requests = Vec::new();
-        let mut end = 0;
-        for _ in 0..500 {
-            // The range spans two segments.
-            let anywhere = 1_020 * CHUNK_BYTES + random.random_range(0..chunks * CHUNK_BYTES);
-            let offset = if random.random_bool(0.5) { end } else { anywhere };
-            let bytes = 1 << random.random_range(9..22);
-            end = offset + u64::from(bytes);
-            requests.push(Request { time_us: 0, offset, bytes, volume: 0, is_read: random.random_bool(0.8) });
-        }
-        let mut requests = requests.repeat(4);
-        (0..).zip(&mut requests).for_each(|(number, request)| request.time_us = number * gap_us);
-        hybrid(&requests, Setup { fast_share, ..SETUP });
-    }
 }

@@ -4,8 +4,8 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
 use crate::tiering::{
+    heat::ticks,
     history::{ENTRIES_MAX, History},
-    prediction::{Predictor, Terms},
 };
 
 const CHUNKS: u64 = 200;
@@ -112,15 +112,15 @@ fn imported_history_predicts_the_first_pass() {
         model.policy.import((1, 0), &bytes.unwrap(), model.now, &model.chunks);
         slow_reads(&mut model, &order)
     };
-    let with = slow_after(source.policy.export_with_history((1, 0), source.now));
-    let without = slow_after(source.policy.export((1, 0), source.now));
+    let with = slow_after(source.policy.export((1, 0), source.now));
+    let without = slow_after(Some(source.policy.inventory.table.0[&(1, 0)].encode(ticks(source.now))));
     assert!(with < 30 && without >= 180, "{with} and {without} slow reads");
 }
 
 #[test]
 fn older_history_does_not_replace_a_newer_one() {
     let mut model = trained(&shuffled(1));
-    let old = model.policy.export_with_history((1, 0), model.now).unwrap();
+    let old = model.policy.export((1, 0), model.now).unwrap();
     let order = shuffled(2);
     for _ in 0..3 {
         slow_reads(&mut model, &order);

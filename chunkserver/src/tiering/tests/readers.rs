@@ -42,7 +42,7 @@ fn a_secondary_gets_only_the_flash_that_primaries_leave() {
 fn a_secondary_competes_if_it_is_warmed_or_becomes_the_primary() {
     let changes: [fn(&mut Model); 3] = [
         |model| model.rule(2, Rule { prewarm: true, ..Rule::default() }),
-        |model| model.policy.set_warms_secondaries(true),
+        |model| model.policy.inventory.warms_secondaries = true,
         |model| model.chunks.secondary = None,
     ];
     for change in changes {

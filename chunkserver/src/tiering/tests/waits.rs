@@ -1,43 +1,18 @@
 //! Moves on a disk with one arm, where they delay reads.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
 use crate::{
     arm::Speed,
-    tiering::replay::{Score, replay_parts, replay_pieces},
     tiering::waits::Waits,
 };
-
-pub(super) const SETUP: Setup =
-    Setup { fast_share: 0.1, delay: Duration::from_millis(20), bytes_per_second: 64 << 20 };
-
-pub(super) fn reads(
-    chunks: impl IntoIterator<Item = u64>,
-    bytes: u32,
-    gap_us: u64,
-) -> Vec<Request> {
-    let read = |(number, chunk): (u64, u64)| Request {
-        time_us: number * gap_us,
-        offset: chunk * CHUNK_BYTES,
-        bytes,
-        volume: 0,
-        is_read: true,
-    };
-    (0..).zip(chunks).map(read).collect()
-}
 
 /// Eight passes over 200 chunks in one scattered order.
 pub(super) fn passes() -> Vec<u64> {
     let mut order: Vec<_> = (0..200).collect();
     order.shuffle(&mut StdRng::seed_from_u64(1));
     order.repeat(8)
-}
-
-pub(super) fn scores<const N: usize>(requests: &[Request], names: [&str; N]) -> [Score; N] {
-    let mut scores = replay(requests, SETUP).scores;
-    scores.extend(replay_parts(requests, SETUP, &|_| ()));
-    names.map(|name| *scores.iter().find(|score| score.name == name).unwrap())
 }
 
 /// A model with a hard disk, on which volume 1 has been read without pause.
@@ -48,26 +23,6 @@ fn contended() -> Model {
         model.access(1, chunk * 7 % 100 * CHUNK_BYTES, BLOCK, true);
     }
     model
-}
-
-#[test]
-fn predicted_chunks_are_prefetched_only_if_the_reader_leaves_idle_time() {
-    let compared =
-        |gap_us| scores(&reads(passes(), 4_096, gap_us), ["chunks-only", "no-prediction"]);
-    let [with, without] = compared(25_000);
-    assert!(10 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
-    let [with, without] = compared(0);
-    assert_eq!((with.mean_wait, with.bytes_moved), (without.mean_wait, without.bytes_moved));
-}
-
-#[test]
-fn guesses_that_come_true_by_chance_are_rarely_followed() {
-    let mut random = StdRng::seed_from_u64(1);
-    // The cold chunks only size the flash, at half of the hot ones.
-    let chunks = (40..200).chain((0..10_000).map(|_| random.random_range(0..40)));
-    let [with, without] = scores(&reads(chunks, 4_096, 30_000), ["chunks-only", "no-prediction"]);
-    // About 5,000 reads miss.
-    assert!(with.bytes_moved < without.bytes_moved + 50 * CHUNK_BYTES, "{with:?} {without:?}");
 }
 
 #[test]
@@ -88,22 +43,6 @@ fn a_guess_does_not_evict_the_chunk_that_its_reader_has_just_reached() {
 }
 
 #[test]
-fn a_read_waits_for_the_moves_ahead_of_it() {
-    let [lru] = scores(&reads(passes(), 4_096, 0), ["lru"]);
-    assert!(lru.mean_wait > 2 * Speed::HDD.seek, "{lru:?}");
-}
-
-#[test]
-fn misses_are_not_promoted_if_that_costs_more_than_their_reuse_saves() {
-    // A quarter of the chunks are read a second time, soon after the first.
-    let chunks = (0..4_000).flat_map(|n| [Some(2 * n + 20), (n % 4 == 0).then_some(2 * n)]);
-    let requests = reads(chunks.flatten(), 4_096, 0);
-    let [own, chunks, lru] = scores(&requests, ["tidewater", "chunks-only", "lru"]);
-    assert!(chunks.slow_disk_time < 1.2, "{chunks:?}");
-    assert!(own.slow_disk_time < 1.2 && lru.slow_disk_time > 2.0, "{own:?} {lru:?}");
-}
-
-#[test]
 fn the_time_saved_excludes_waits_caused_by_prefetching() {
     let saved = |copies: bool| {
         let mut model = Model::new([20, 0, 999], 200);
@@ -112,7 +51,7 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
             model.step(4 * STEP);
             // A read of volume 2 arrives just as a guess starts to occupy the disk.
             let guessed =
-                (0..200).map(|chunk| id(1, chunk)).find(|&id| model.policy.is_guessed(id));
+                (0..200).map(|chunk| id(1, chunk)).find(|&id| model.policy.prefetcher.is_guessed(id));
             if let Some(chunk) = guessed.filter(|_| copies) {
                 model.policy.copies(model.now, Move { chunk, from: 2, to: 0 });
             }
@@ -210,13 +149,4 @@ fn the_demotion_of_new_data_does_not_stop_prefetching() {
         model.access(1, chunk * CHUNK_BYTES, BLOCK, true);
     }
     assert!(model.policy.benefit(1).early_reads > 100, "{:?}", model.policy.benefit(1));
-}
-
-#[test]
-fn a_piece_is_filled_by_its_miss_and_dropped_by_a_write() {
-    let mut requests = reads([0, 0, 0, 0], 4_096, 100_000);
-    assert_eq!(replay_pieces(&requests, SETUP, CHUNK_BYTES).mean_wait, Duration::ZERO);
-    requests[2].is_read = false;
-    let score = replay_pieces(&requests, SETUP, CHUNK_BYTES);
-    assert_eq!((score.mean_wait, score.bytes_moved), (Speed::HDD.random(256 << 10), 512 << 10));
 }

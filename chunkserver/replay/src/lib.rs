@@ -5,17 +5,25 @@
 //! hits once the disk has read it and the promotion delay has passed. Promotions and evictions draw on one byte
 //! budget. The first half of the requests warms the policies up, and the second half is scored. Writes count as
 //! accesses, but cost the slow tier nothing, because a server acknowledges them from its journal.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod baselines;
+mod budget;
 mod hybrid;
 mod pieces;
 mod production;
+#[cfg(test)]
+mod tests;
 mod tier;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Access, CHUNK_BYTES, ChunkId, Rule, streams::Streams};
-use crate::arm::{Arm, Speed};
+use tidewater_chunkserver::{
+ arm::{Arm, Speed},
+ tiering::{Access, ChunkId, Rule, Streams},
+};
+use tidewater_proto::geometry::CHUNK_BYTES;
+
 use baselines::{Oracle, Reactive, Static};
 use hybrid::Hybrid;
 use pieces::Pieces;
@@ -67,9 +75,7 @@ impl Request {
     /// The disk position and length of the request's part in each chunk.
     fn parts(&self) -> impl Iterator<Item = (u64, u64)> + use<> {
         self.accesses().flat_map(|access| {
-            let first = access.offset / CHUNK_BYTES;
-            let chunks = first..(access.offset + access.bytes).div_ceil(CHUNK_BYTES);
-            chunks.map(move |chunk| access.part(chunk as u16))
+access.chunks().map(move |id| access.part(id.chunk))
         })
     }
 

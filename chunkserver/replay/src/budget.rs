@@ -1,4 +1,4 @@
-//! The byte budget for moves in a trace replay. A server charges its [device budgets](crate::budget) instead.
+//! The byte budget for moves in a trace replay. A server charges its [device budgets](tidewater_chunkserver::budget) instead.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ const BURST_SECONDS: f64 = 0.25;
 
 /// The bytes that moves may use. It may go into debt by one swap, so that any positive rate makes progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Budget(TokenBucket);
+pub(super) struct Budget(TokenBucket);
 
 impl Budget {
     /// Adds the bytes earned since the last call, and returns whether a move may start.
-    pub fn allows(&mut self, now: Duration, bytes_per_second: u64) -> bool {
+    pub(super) fn allows(&mut self, now: Duration, bytes_per_second: u64) -> bool {
         let rate = bytes_per_second as f64;
         self.0.refill(now, rate, rate * BURST_SECONDS);
         self.0.balance() > 0.0
     }
 
     /// Pays for the move of one chunk.
-    pub fn charge(&mut self) {
+    pub(super) fn charge(&mut self) {
         self.charge_bytes(CHUNK_BYTES);
     }
 

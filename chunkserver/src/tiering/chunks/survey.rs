@@ -6,12 +6,14 @@ use std::{
     time::Duration,
 };
 
-use super::{
+use crate::tiering::{
     TIERS,
-    classes::{COLD, Classes, Features, HOT, WARM, features},
+    classes::{COLD, Classes, Features, HOT, features},
     heat::{EVACUATE, Heat, MOVING, Ticks, ticks},
-    policy::Room,
-    table::{ChunkId, Location, Placement, Role, SegmentKey, Table},
+    inventory::Inventory,
+    pieces::PieceScope,
+    table::{ChunkId, Location, Placement, Role, SegmentKey},
+    tiers::Tiers,
     volume::{Ranking, Volume},
 };
 
@@ -100,54 +102,6 @@ struct Pass {
     stride_log: u32,
 }
 
-/// The tiers of a server and their free space.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Tiers(pub(super) [Option<Room>; TIERS]);
-
-impl Tiers {
-    pub(super) fn present(&self) -> impl DoubleEndedIterator<Item = usize> + use<> {
-        let rooms = self.0;
-        (0..TIERS).filter(move |&tier| rooms[tier].is_some())
-    }
-
-    pub(super) fn fastest(&self) -> usize {
-        self.present().next().unwrap_or(0)
-    }
-
-    pub(super) fn slowest(&self) -> usize {
-        self.present().next_back().unwrap_or(0)
-    }
-
-    /// The default tier of a class. Warm chunks use the middle tier, or the faster of two.
-    pub(super) fn of_class(&self, class: usize) -> usize {
-        match class {
-            HOT => self.fastest(),
-            WARM => self.present().nth_back(1).unwrap_or(self.fastest()),
-            _ => self.slowest(),
-        }
-    }
-
-    /// The tier that the volume's rule requires for a chunk.
-    pub(super) fn required(&self, volume: &Volume, heat: Heat, now: Ticks) -> Option<usize> {
-        volume.rule.pin.or_else(|| volume.is_expired(heat, now).then(|| self.slowest()))
-    }
-}
-
-/// The policy's state that a pass works on.
-pub(super) struct Surveyed<'a> {
-    pub(super) table: &'a mut Table,
-    pub(super) volumes: &'a mut BTreeMap<u64, Volume>,
-    pub(super) classes: &'a Classes,
-    pub(super) tiers: Tiers,
-    pub(super) ranking: Ranking,
-    pub(super) is_deferring: bool,
-    pub(super) warms_secondaries: bool,
-    pub(super) is_left_to_pieces: IsLeftToPieces<'a>,
-}
-
-/// Returns true if a chunk is cached as 64 KiB pieces instead of being promoted whole.
-type IsLeftToPieces<'a> = &'a dyn Fn(&Volume, ChunkId, Heat) -> bool;
-
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pass: Option<Pass>,
@@ -160,7 +114,9 @@ impl Survey {
     pub(super) fn step(
         &mut self,
         now: Duration,
-        state: &mut Surveyed<'_>,
+        inventory: &mut Inventory,
+        ranking: Ranking,
+        pieces: PieceScope<'_>,
         placement: &dyn Placement,
     ) -> Option<Findings> {
         if self.pass.is_none() && now >= self.due {
@@ -169,10 +125,10 @@ impl Survey {
         }
         let pass = self.pass.as_mut()?;
         let now = ticks(now);
-        pass.is_deferring = state.is_deferring;
+        pass.is_deferring = inventory.is_deferring;
         let after = pass.after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut spent = 0;
-        for (&key, segment) in state.table.0.range_mut((after, Bound::Unbounded)) {
+        for (&key, segment) in inventory.table.0.range_mut((after, Bound::Unbounded)) {
             if spent >= STEP_CHUNKS {
                 return None;
             }
@@ -181,12 +137,12 @@ impl Survey {
                 let held = |chunk| placement.holds(ChunkId { segment: key, chunk });
                 segment.sync(&self.locations, held, now);
             }
-            let volume = state.volumes.entry(key.0).or_default();
+            let volume = inventory.volumes.entry(key.0).or_default();
             let leads = placement.leads(key);
-            let serves = leads || volume.rule.prewarm || state.warms_secondaries;
+            let serves = leads || volume.rule.prewarm || inventory.warms_secondaries;
             segment.1 = if serves { Role::Serving } else { Role::Standby };
             for &heat in &segment.0 {
-                let class = pass.classify(heat, state.classes, now);
+                let class = pass.classify(heat, &inventory.classes, now);
                 count(volume, heat, class, leads, now);
                 let id = ChunkId { segment: key, chunk: heat.chunk };
                 pass.list(
@@ -194,8 +150,8 @@ impl Survey {
                     segment.1.ranked(heat),
                     class,
                     volume,
-                    (&state.tiers, state.ranking, now),
-                    state.is_left_to_pieces,
+                    (&inventory.tiers, ranking, now),
+                    pieces,
                 );
             }
             spent += SEGMENT_COST + segment.0.len();
@@ -246,7 +202,7 @@ impl Pass {
         class: usize,
         volume: &mut Volume,
         (tiers, ranking, now): (&Tiers, Ranking, Ticks),
-        is_left_to_pieces: IsLeftToPieces<'_>,
+        pieces: PieceScope<'_>,
     ) {
         let Some(tier) = heat.tier() else {
             self.findings.wants_destage |= heat.age_seconds(now) >= DESTAGE_SECONDS;
@@ -281,7 +237,7 @@ impl Pass {
         for to in (target..tier).filter(|&to| tiers.0[to].is_some()) {
             // Skip chunks that are cached as pieces. They would sort first and be rejected, and repeated
             // rejections make the policy discard the rest of the list.
-            if to == tiers.fastest() && is_left_to_pieces(volume, id, heat) {
+            if to == tiers.fastest() && pieces.includes(volume, id, heat) {
                 continue;
             }
             let has_quota = to == tiers.fastest() && volume.rule.quota_ratio.is_some();

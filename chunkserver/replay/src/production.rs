@@ -2,14 +2,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{
-    super::{
-        Access, ChunkId, Location, Move, Placement, Room, Rule, SegmentKey, ShardTiering, Timing,
-        fit, pieces::Source,
-    },
-    Contender, FastTier, Request, TICK,
-};
-use crate::arm::Speed;
+use tidewater_chunkserver::tiering::{Access, ChunkId, Location, Move, Placement, Room, Rule, SegmentKey, ShardTiering, Source, Timing, fit};
+
+use super::{Contender, FastTier, Request, Speed, TICK};
 
 const FAST: usize = 0;
 const SLOW: usize = 2;
@@ -69,11 +64,11 @@ impl<'a> Production<'a> {
         let mut policy = ShardTiering::new(delay);
         let mut initial = Initial { ids, is_listed: false };
         for id in ids {
-            policy.add_segment(id.segment);
+            policy.inventory.add_segment(id.segment);
         }
         policy.set_rules(|_| rule);
         policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
-        while policy.surveys() == 0 {
+        while policy.chunks.surveys() == 0 {
             policy.tick(Duration::ZERO, &initial);
         }
         initial.is_listed = true;
@@ -128,7 +123,7 @@ impl<'a> Production<'a> {
         }
         if now >= self.fit_due {
             self.fit_due = now + FIT_PERIOD;
-            self.policy.set_classes(fit(self.policy.samples().to_vec()));
+            self.policy.inventory.classes = fit(self.policy.chunks.samples().to_vec());
         }
     }
 }
@@ -143,7 +138,7 @@ impl Contender for Production<'_> {
             self.update(now, tier);
             let Some((first, eviction)) = self.policy.choose_move(now, now >= self.guessed_until)
             else {
-                self.is_idle = !self.policy.has_queued() && !self.policy.has_rising();
+                self.is_idle = !self.policy.has_queued() && !self.policy.chunks.has_rising();
                 return;
             };
             for started in eviction.into_iter().chain([first]) {
@@ -152,7 +147,7 @@ impl Contender for Production<'_> {
                 if started.to == FAST {
                     self.moving.push_back((tier.promote(chunk, now), now, started));
                     self.policy.copies(now, started);
-                    if self.policy.is_guessed(started.chunk) {
+                    if self.policy.prefetcher.is_guessed(started.chunk) {
                         self.guessed_until = tier.arm.free_at;
                     }
                 } else {

@@ -5,10 +5,9 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    super::pieces::{CHUNK_PIECES, PIECE_SLOTS_DEFAULT, PieceId, Run, Source},
-    Contender, FastTier, Production, Request, Served,
-};
+use tidewater_chunkserver::tiering::{CHUNK_PIECES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source};
+
+use super::{Contender, FastTier, Production, Request, Served};
 
 /// The store's record of a piece, against which the policy's decisions are checked.
 struct Stored {
@@ -32,6 +31,10 @@ impl<'a> Hybrid<'a> {
         Self { production, stored: BTreeMap::new(), loading: VecDeque::new(), wasted: 0 }
     }
 
+    fn pieces(&mut self) -> &mut PieceCache {
+ self.production.policy.pieces.as_mut().expect("pieces are enabled")
+}
+
     fn store(&mut self, run: &Run, ready: Duration) {
         for id in run.ids() {
             let stored = self.stored.entry(id).or_insert(Stored { ready, is_unused: true });
@@ -43,7 +46,7 @@ impl<'a> Hybrid<'a> {
     fn report(&mut self, run: &Run, now: Duration) {
         for id in run.ids() {
             if self.stored.get(&id).is_some_and(|stored| stored.ready <= now) {
-                self.production.policy.loaded(id);
+                self.pieces().loaded(id);
             }
         }
     }
@@ -56,7 +59,7 @@ impl<'a> Hybrid<'a> {
     }
 
     fn free_dropped(&mut self, tier: &mut FastTier<'_>) {
-        for id in self.production.policy.take_dropped() {
+        for id in self.pieces().take_dropped() {
             if self.stored.remove(&id).is_some_and(|stored| stored.is_unused) {
                 self.wasted += 1;
                 // The score counts chunks.
@@ -117,10 +120,11 @@ impl Contender for Hybrid<'_> {
             self.production.update(now, tier);
         }
         self.free_dropped(tier);
-        if self.production.policy.next_loaded_chunk().is_some()
+        let policy = &mut self.production.policy;
+        if let Some(pieces) = &mut policy.pieces && pieces.next_loaded_chunk().is_some()
             && tier.arm.free_at <= now
             && tier.allows_move(now)
-            && let Some(run) = self.production.policy.next_load(now)
+            && let Some(run) = pieces.next_load(now, &policy.inventory)
         {
             let (at, bytes) = run.extent();
             let ready = tier.load(now, at, bytes);

@@ -5,16 +5,9 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    super::{
-        CHUNK_BYTES, ChunkId,
-        prediction::{Predictor, Terms},
-        streams::Streams,
-    },
-    Contender, FastTier, Request, SEGMENT_CHUNKS,
-    tier::Served,
-};
-use crate::arm::Speed;
+use tidewater_chunkserver::tiering::{ChunkId, Predictor, Streams, Terms};
+
+use super::{CHUNK_BYTES, Contender, FastTier, Request, SEGMENT_CHUNKS, Served, Speed};
 
 const PIECE_BYTES: u64 = 256 << 10;
 const CHUNK_PIECES: u64 = CHUNK_BYTES / PIECE_BYTES;

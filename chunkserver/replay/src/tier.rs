@@ -2,8 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{super::Budget, CHUNK_BYTES, ChunkId, Request, Setup};
-use crate::arm::{Arm, Speed};
+use super::{Arm, CHUNK_BYTES, ChunkId, Request, Setup, Speed, budget::Budget};
 
 /// No move starts while this many wait for the disk, as in a shard with clients.
 const QUEUED_MOVES_MAX: usize = 3;
