@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use tidewater_chunkserver::tiering::{CHUNK_PIECES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source};
+use tidewater_chunkserver::tiering::{
+    CHUNK_PIECES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source,
+};
 
 use super::{Contender, FastTier, Production, Request, Served};
 
@@ -32,8 +34,8 @@ impl<'a> Hybrid<'a> {
     }
 
     fn pieces(&mut self) -> &mut PieceCache {
- self.production.policy.pieces.as_mut().expect("pieces are enabled")
-}
+        self.production.policy.pieces.as_mut().expect("pieces are enabled")
+    }
 
     fn store(&mut self, run: &Run, ready: Duration) {
         for id in run.ids() {
@@ -120,11 +122,10 @@ impl Contender for Hybrid<'_> {
             self.production.update(now, tier);
         }
         self.free_dropped(tier);
-        let policy = &mut self.production.policy;
-        if let Some(pieces) = &mut policy.pieces && pieces.next_loaded_chunk().is_some()
+        if self.pieces().next_loaded_chunk().is_some()
             && tier.arm.free_at <= now
             && tier.allows_move(now)
-            && let Some(run) = pieces.next_load(now, &policy.inventory)
+            && let Some(run) = self.production.policy.next_load(now)
         {
             let (at, bytes) = run.extent();
             let ready = tier.load(now, at, bytes);

@@ -19,8 +19,8 @@ mod tier;
 use std::{collections::BTreeSet, time::Duration};
 
 use tidewater_chunkserver::{
- arm::{Arm, Speed},
- tiering::{Access, ChunkId, Rule, Streams},
+    arm::{Arm, Speed},
+    tiering::{Access, ChunkId, Rule, Streams},
 };
 use tidewater_proto::geometry::CHUNK_BYTES;
 
@@ -74,9 +74,7 @@ impl Request {
 
     /// The disk position and length of the request's part in each chunk.
     fn parts(&self) -> impl Iterator<Item = (u64, u64)> + use<> {
-        self.accesses().flat_map(|access| {
-access.chunks().map(move |id| access.part(id.chunk))
-        })
+        self.accesses().flat_map(|access| access.chunks().map(move |id| access.part(id.chunk)))
     }
 
     /// The parts of the request in each segment.

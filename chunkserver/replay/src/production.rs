@@ -2,7 +2,10 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tidewater_chunkserver::tiering::{Access, ChunkId, Location, Move, Placement, Room, Rule, SegmentKey, ShardTiering, Source, Timing, fit};
+use tidewater_chunkserver::tiering::{
+    Access, ChunkId, Location, Move, Placement, Room, Rule, SegmentKey, ShardTiering, Source,
+    Timing, fit,
+};
 
 use super::{Contender, FastTier, Request, Speed, TICK};
 

@@ -11,6 +11,7 @@ const ORIGIN: u64 = 1 << 30;
 const ACCESS_HALF_LIFE: Ticks = 3_600 * SECOND;
 /// Long enough to remember a working set from one daily peak to the next.
 const VISIT_HALF_LIFE: Ticks = 48 * 3_600 * SECOND;
+const TOTAL_HALF_LIFE: Ticks = 7 * 24 * 3_600 * SECOND;
 /// A chunk with fewer visits has not been reused.
 const REUSED_VISITS: f32 = 1.5;
 /// A sequential access after this idle time begins a new pass.
@@ -45,23 +46,27 @@ pub(super) fn ticks(time: Duration) -> Ticks {
 
 /// Frequency, recency, read ratio, sequentiality and location of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(C, packed(2))]
 pub(super) struct Heat {
     /// Time of the last access or read-ahead, or of the chunk's discovery. The counts are as of this time.
     pub(super) last: Ticks,
     pub(super) accesses: u16,
     /// Seconds in which the chunk was accessed, so that a burst counts once.
     pub(super) visits: u16,
+    /// All accesses, halved once a week, by which plain LFU ranks. The stored form omits this count.
+    total: u16,
     pub(super) chunk: u16,
     /// The share of reads in the high four bits, and of sequential accesses in the low four.
     pub(super) shares: u8,
     state: u8,
 }
 
-const _: () = assert!(size_of::<Heat>() == 12);
+const _: () = assert!(size_of::<Heat>() == 14);
 
 impl Heat {
     pub(super) fn new(chunk: u16, tier: Option<usize>, now: Ticks) -> Self {
-        let mut heat = Self { last: now, accesses: 0, visits: 0, chunk, shares: 0, state: 0 };
+        let mut heat =
+            Self { last: now, accesses: 0, visits: 0, total: 0, chunk, shares: 0, state: 0 };
         heat.place(tier);
         heat
     }
@@ -93,6 +98,22 @@ impl Heat {
 
     pub(super) fn visits(self, now: Ticks) -> f32 {
         self.decayed(self.visits, VISIT_HALF_LIFE, now)
+    }
+
+    pub(super) fn total(self, now: Ticks) -> u16 {
+        let halvings = (now / TOTAL_HALF_LIFE).saturating_sub(self.last / TOTAL_HALF_LIFE);
+        self.total.checked_shr(halvings).unwrap_or(0)
+    }
+
+    /// Orders chunks as [`accesses`](Self::accesses) does, but stays valid as time passes.
+    pub(super) fn access_rank(self) -> u64 {
+        let half_lives = f64::from(self.last / (ACCESS_HALF_LIFE / 8)) / 8.0;
+        (f64::from(self.accesses.max(1)).log2() + half_lives).to_bits()
+    }
+
+    /// Like [`access_rank`](Self::access_rank), for [`total`](Self::total).
+    pub(super) fn total_rank(self) -> u64 {
+        (f64::from(self.total.max(1)).log2() + f64::from(self.last / TOTAL_HALF_LIFE)).to_bits()
     }
 
     pub(super) fn read_share(self) -> f32 {
@@ -159,6 +180,7 @@ impl Heat {
     pub(super) fn advance(&mut self, now: Ticks, accesses: f32, visits: f32) {
         self.accesses = ((self.accesses(now) + accesses) * ONE + 0.5) as u16;
         self.visits = ((self.visits(now) + visits) * ONE + 0.5) as u16;
+        self.total = self.total(now).saturating_add(accesses as u16);
         self.last = self.last.max(now);
     }
 
@@ -174,5 +196,6 @@ impl Heat {
         other.advance(self.last, 0.0, 0.0);
         self.accesses = self.accesses.max(other.accesses);
         self.visits = self.visits.max(other.visits);
+        self.total = self.total.max(self.accesses.max(self.visits) / ONE as u16);
     }
 }

@@ -7,9 +7,10 @@
 //! | `chunks` | [`ChunkPolicy`]: the promotion and eviction of whole chunks |
 //! | `pieces` | [`PieceCache`]: clean copies of small parts of slow chunks; `FlashShare`: their share of the tier |
 //! | `prefetcher` | [`Prefetcher`]: promotions ahead of readers |
+//! | `fallback`, `plain` | plain LRU and LFU, and whether one of them should replace the parts above |
 //! | `inventory` | [`Inventory`]: the chunks, volumes and tiers, which all parts read |
 //! | `access`, `tiers`, `volume` | a request, the space of each tier, and a volume's rule and statistics |
-//! | `heat`, `table` | the 12-byte record of a chunk's accesses, and the stored form of a segment's records |
+//! | `heat`, `table` | the 14-byte record of a chunk's accesses, and the stored form of a segment's records |
 //! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
 //! | `streams` | detection of sequential readers |
 //! | `history` | the order of a segment's cold reads, and what followed each |
@@ -24,12 +25,14 @@ mod access;
 mod chunks;
 mod classes;
 mod clustering;
+mod fallback;
 mod heat;
 mod history;
 mod inventory;
 mod ledger;
 mod payback;
 mod pieces;
+mod plain;
 mod policy;
 mod prediction;
 mod prefetcher;
@@ -47,7 +50,9 @@ pub use chunks::{ChunkPolicy, Move};
 pub use classes::{Classes, Features};
 pub use clustering::fit;
 pub use inventory::Inventory;
-pub use pieces::{CHUNK_PIECES, PIECE_BYTES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source};
+pub use pieces::{
+    CHUNK_PIECES, PIECE_BYTES, PIECE_SLOTS_DEFAULT, PieceCache, PieceId, Run, Source,
+};
 pub use policy::ShardTiering;
 pub(crate) use prediction::Benefit;
 pub use prediction::{Predictor, Terms};

@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use super::{
     Access, Benefit, Room, TIERS, Timing,
-    chunks::{ChunkPolicy, Move},
-    heat::{EVACUATE, Heat, MOVING, ON_TRIAL, Ticks, ticks},
+    chunks::{ChunkPolicy, Claim, Move},
+    fallback::Fallback,
+    heat::{AHEAD, EVACUATE, Heat, MOVING, ON_TRIAL, Ticks, ticks},
     inventory::Inventory,
-    pieces::{PieceCache, PieceScope, Reader, Source},
+    pieces::{PieceCache, PieceScope, Reader, Run, Source},
+    plain::Sampled,
     prediction::Predictor,
     prefetcher::Prefetcher,
     shadow::Shadows,
     table::{ChunkId, FORMAT_WITH_HISTORY, FORMAT_WITH_PIECES, Placement, Role, SegmentKey},
     tiers::Tiers,
-    volume::{Ranking, Rule},
+    volume::{Ranking, Rule, Volume},
     waits::Waits,
 };
 
@@ -42,6 +44,7 @@ pub struct ShardTiering {
     pub pieces: Option<Box<PieceCache>>,
     /// Decides which chunks are promoted before they are read.
     pub prefetcher: Prefetcher,
+    fallback: Fallback,
     shadows: Shadows,
     waits: Waits,
     /// Whether a volume is being warmed for expected reads.
@@ -64,6 +67,7 @@ impl ShardTiering {
             chunks: ChunkPolicy::default(),
             pieces: None,
             prefetcher: Prefetcher::default(),
+            fallback: Fallback::default(),
             shadows: Shadows::default(),
             waits: Waits::new(delay),
             is_warming: false,
@@ -75,19 +79,21 @@ impl ShardTiering {
         // The simulated LRU and LFU tiers ignore guesses, so also rank by recency while guesses are frequent. Ranked by
         // frequency, each guess would evict the chunk that its reader has just reached.
         let by_recency = self.shadows.recency_leads || self.prefetcher.predictor().leads();
+        let plain = self.fallback.followed().filter(|_| self.may_fall_back());
         let cx = Context {
             pieces: PieceScope::new(self.pieces.as_deref(), &self.inventory),
             inventory: &mut self.inventory,
             shadows: &self.shadows,
             waits: &self.waits,
-            ranking: Ranking { by_recency, delay_seconds: self.waits.delay.as_secs_f32() },
+            ranking: Ranking { plain, by_recency, delay_seconds: self.waits.delay.as_secs_f32() },
             time,
             now: ticks(time),
         };
         (cx, &mut self.chunks, &mut self.prefetcher)
     }
 
-    /// Lets pieces use up to `slots` chunk slots of the fastest tier, which also bounds their memory.
+    /// Lets pieces use up to `slots` chunk slots of the fastest tier, which also bounds their memory. This also enables the
+    /// fallback to plain policies.
     ///
     /// The caller must then record requests with [`access_routed`](Self::access_routed), count the slots of pieces as spare in
     /// [`set_rooms`](Self::set_rooms), and free the [dropped](PieceCache::take_dropped) pieces after each request, move and load.
@@ -116,7 +122,7 @@ impl ShardTiering {
     pub fn set_rules(&mut self, rule: impl Fn(u64) -> Rule) {
         for (&id, volume) in &mut self.inventory.volumes {
             volume.set_rule(rule(id));
-            if let Some(pieces) = self.pieces.as_mut().filter(|_| !volume.allows_pieces()) {
+            if let Some(pieces) = self.pieces.as_mut().filter(|_| !volume.is_automatic()) {
                 pieces.drop_segments((id, 0)..=(id, u32::MAX));
             }
         }
@@ -126,7 +132,7 @@ impl ShardTiering {
     /// Sets the timing of the slowest tier, which determines the cost of a move and the time saved by a correct guess.
     pub fn set_timing(&mut self, timing: Timing) {
         self.waits.timing = timing;
-        self.prefetcher.predictor_mut().miss_cost = self.waits.miss();
+        self.prefetcher.predictor_mut().miss_cost = timing.miss();
     }
 
     /// Updates the space of each tier. A tier without a usable device is `None`.
@@ -139,7 +145,8 @@ impl ShardTiering {
             }
         }
         if let Some(pieces) = &mut self.pieces {
-            let can_demote = self.chunks.can_demote(&self.inventory, self.inventory.tiers.fastest());
+            let can_demote =
+                self.chunks.can_demote(&self.inventory, self.inventory.tiers.fastest());
             pieces.update_room(&self.inventory, can_demote);
         }
     }
@@ -162,6 +169,7 @@ impl ShardTiering {
         let is_tiered = fastest < self.inventory.tiers.slowest();
         let (cx, _, prefetcher) = self.parts(time);
         let seen = prefetcher.observe(&cx, access);
+        self.fallback.begin_request(time, self.waits.answered());
         for id in access.chunks() {
             let Some(records) = self.inventory.table.0.get_mut(&id.segment) else { return };
             let at = match records.find(id.chunk) {
@@ -181,17 +189,27 @@ impl ShardTiering {
             }
             let Some(tier) = heat.tier() else { continue };
             let mut source = Source::Chunk;
-            if is_tiered && access.is_read {
-                source = self.read(time, access, id, heat, seen.is_sequential, placement);
-            } else if is_tiered {
-                self.write(time, access, id, heat);
+            if is_tiered {
+                let answered = self.waits.answered().max(time);
+                if access.is_read {
+                    source = self.read(time, access, id, heat, seen.is_sequential, placement);
+                } else {
+                    self.write(time, access, id, heat);
+                }
+                let read = access.is_read.then(|| access.part(id.chunk));
+                self.fall_back(
+                    Sampled { id, heat, read },
+                    self.waits.answered().saturating_sub(answered),
+                );
             }
             self.accesses[if source == Source::Pieces { fastest } else { tier }] += 1;
             routed(id, source);
         }
         if is_tiered {
             let (mut cx, chunks, _) = self.parts(time);
-            Prefetcher::read_ahead(&mut cx, chunks, access.segment, seen);
+            if cx.ranking.plain.is_none() {
+                Prefetcher::read_ahead(&mut cx, chunks, access.segment, seen);
+            }
         }
     }
 
@@ -209,21 +227,40 @@ impl ShardTiering {
         let is_waiting = heat.tier() == Some(tiers.slowest()) && !placement.is_buffered(id);
         let joins_promotion = is_waiting && placement.is_being_promoted(id);
         let is_slow = is_waiting && !joins_promotion;
-        let reader = Reader { time, delay: self.waits.delay, bytes: access.part(id.chunk).1, is_slow, is_sequential, inventory: &self.inventory };
-        let source = self.pieces.as_mut().map_or(Source::Chunk, |pieces| pieces.read(access, id, &reader));
+        let reader = Reader {
+            time,
+            delay: self.waits.delay,
+            bytes: access.part(id.chunk).1,
+            is_slow,
+            is_sequential,
+            inventory: &self.inventory,
+        };
+        let source =
+            self.pieces.as_mut().map_or(Source::Chunk, |pieces| pieces.read(access, id, &reader));
         match &source {
             Source::Chunk if joins_promotion => self.time_joined_read(time, id),
             Source::Chunk => self.time_read(time, access.part(id.chunk), id, is_slow),
             Source::Fill(run) => self.time_read(time, run.extent(), id, is_slow),
             Source::Pieces => {}
         }
-        let lfu_wait = self.shadows.access(id, heat.accesses(ticks(time)), time, self.waits.delay, tiers.fast_capacity(), self.waits.move_cost());
+        let lfu_wait = self.shadows.access(
+            id,
+            heat.accesses(ticks(time)),
+            time,
+            self.waits.delay,
+            tiers.fast_capacity(),
+            self.waits.move_cost(),
+        );
         if let Some(pieces) = &mut self.pieces {
-            pieces.compare(lfu_wait);
+            // The simulated tier has no read-ahead, whose hits are not the merit of pieces either.
+            pieces.compare(lfu_wait.filter(|_| !(is_sequential && heat.is(AHEAD))));
         }
         let (mut cx, chunks, prefetcher) = self.parts(time);
         let volume = cx.inventory.volumes.get(&id.segment.0);
-        if source != Source::Pieces && !volume.is_some_and(|own| cx.pieces.includes(own, id, heat)) {
+        if cx.ranking.plain.is_none()
+            && source != Source::Pieces
+            && !volume.is_some_and(|own| cx.pieces.includes(own, id, heat))
+        {
             if heat.tier() > Some(tiers.fastest()) && !heat.is(MOVING) {
                 chunks.missed(&mut cx, id, heat);
             }
@@ -237,18 +274,39 @@ impl ShardTiering {
             pieces.write(access, id, self.inventory.stays_slow(id));
         }
         let (mut cx, chunks, _) = self.parts(time);
-        chunks.written(&mut cx, id, heat);
+        if cx.ranking.plain.is_none() {
+            chunks.written(&mut cx, id, heat);
+        }
+    }
+
+    /// Whether chunks and pieces compete for too little flash. A forecast peak takes precedence, because the plain policies
+    /// would evict its working set.
+    fn may_fall_back(&self) -> bool {
+        self.pieces.is_some() && self.inventory.is_flash_scarce() && !self.is_warming
+    }
+
+    /// Compares the wait of an access with its wait under the plain policies, and applies the one that the shard follows.
+    fn fall_back(&mut self, access: Sampled, waited: Duration) {
+        if !self.may_fall_back() {
+            return;
+        }
+        let Sampled { id, heat, read } = access;
+        // The simulations know no rules, so they would always beat a pin or a quota.
+        if self.inventory.volumes.get(&id.segment.0).is_some_and(Volume::is_automatic) {
+            self.fallback.access(access, waited, self.waits.timing);
+        }
+        let Some(plain) = self.fallback.followed() else { return };
+        if let Some(pieces) = &mut self.pieces {
+            pieces.concede();
+        }
+        if plain.wants(heat, read.is_some(), heat.last) {
+            self.chunks.enqueue(&mut self.inventory, id, Claim::Recency);
+        }
     }
 
     /// Records a read in the timing model of the slowest tier. If a guessed promotion delayed the read, charges the delay
     /// to that guess.
-    fn time_read(
-        &mut self,
-        time: Duration,
-        (at, bytes): (u64, u64),
-        id: ChunkId,
-        is_slow: bool,
-    ) {
+    fn time_read(&mut self, time: Duration, (at, bytes): (u64, u64), id: ChunkId, is_slow: bool) {
         self.waits.read(time, id, is_slow || self.prefetcher.is_guessed(id));
         if is_slow {
             let (volume, delay) = self.waits.slow_read(time, at, bytes);
@@ -262,17 +320,19 @@ impl ShardTiering {
         self.waits.joined_read(time);
         if self.prefetcher.is_guessed(id) {
             let wait = self.waits.take_guess_delay(time);
-self.prefetcher.predictor_mut().overtaken(id.segment.0, wait);
+            self.prefetcher.predictor_mut().overtaken(id.segment.0, wait);
         }
     }
 
     /// Continues the survey. Call it every 25 ms.
     pub fn tick(&mut self, time: Duration, placement: &dyn Placement) {
         let (mut cx, chunks, _) = self.parts(time);
-        if chunks.survey(&mut cx, placement)
-            && let Some(pieces) = &mut self.pieces
-        {
-            let (usable, due) = self.chunks.usable_and_due(&self.inventory);
+        if !chunks.survey(&mut cx, placement) {
+            return;
+        }
+        let (usable, due) = self.chunks.usable_and_due(&self.inventory);
+        self.fallback.set_slots(self.inventory.tiers.fast_capacity(), usable);
+        if let Some(pieces) = &mut self.pieces {
             pieces.share_mut().set_usable(usable, due);
         }
     }
@@ -310,6 +370,13 @@ self.prefetcher.predictor_mut().overtaken(id.segment.0, wait);
             }
         }
         None
+    }
+
+    /// Starts the next load of pieces. Call it only while the slowest tier is idle.
+    pub fn next_load(&mut self, time: Duration) -> Option<Run> {
+        let run = self.pieces.as_mut()?.next_load(time, &self.inventory)?;
+        self.waits.load(time, run.extent());
+        Some(run)
     }
 
     /// Records that a move has started.
@@ -374,7 +441,13 @@ self.prefetcher.predictor_mut().overtaken(id.segment.0, wait);
     }
 
     /// Merges the result of [`export`](Self::export).
-    pub fn import(&mut self, segment: SegmentKey, mut bytes: &[u8], time: Duration, placement: &dyn Placement) {
+    pub fn import(
+        &mut self,
+        segment: SegmentKey,
+        mut bytes: &[u8],
+        time: Duration,
+        placement: &dyn Placement,
+    ) {
         let Some(records) = self.inventory.table.0.get_mut(&segment) else { return };
         if let Some(pieces) = &mut self.pieces {
             pieces.follow(segment);
@@ -382,7 +455,8 @@ self.prefetcher.predictor_mut().overtaken(id.segment.0, wait);
         if let [FORMAT_WITH_PIECES, rest @ ..] = bytes {
             // A server without pieces must still parse their read history, to find where the rest starts.
             let mut unused = Predictor::default();
-            let predictor = self.pieces.as_deref_mut().map_or(&mut unused, PieceCache::predictor_mut);
+            let predictor =
+                self.pieces.as_deref_mut().map_or(&mut unused, PieceCache::predictor_mut);
             bytes = predictor.merge(segment, rest).unwrap_or(&[]);
         }
         if let [FORMAT_WITH_HISTORY, rest @ ..] = bytes {

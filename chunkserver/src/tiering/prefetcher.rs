@@ -42,7 +42,12 @@ impl Prefetcher {
     }
 
     /// Queues the chunks ahead of a stream, and offers the chunk behind it for eviction.
-    pub(super) fn read_ahead(cx: &mut Context<'_>, chunks: &mut ChunkPolicy, segment: SegmentKey, seen: Seen) {
+    pub(super) fn read_ahead(
+        cx: &mut Context<'_>,
+        chunks: &mut ChunkPolicy,
+        segment: SegmentKey,
+        seen: Seen,
+    ) {
         let id = |chunk: u64| Some(ChunkId { segment, chunk: chunk.try_into().ok()? });
         for id in seen.ahead.rev().filter_map(id) {
             let Some(heat) = cx.inventory.table.get_mut(id) else { continue };
@@ -63,7 +68,13 @@ impl Prefetcher {
     }
 
     /// Passes a read to the predictor, and queues or refreshes the chunks that it expects next.
-    pub(super) fn guess_after(&mut self, cx: &mut Context<'_>, chunks: &ChunkPolicy, id: ChunkId, placement: &dyn Placement) {
+    pub(super) fn guess_after(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &ChunkPolicy,
+        id: ChunkId,
+        placement: &dyn Placement,
+    ) {
         let promotes_on_miss = chunks.promotes_on_miss(cx, id.segment.0);
         let Inventory { table, tiers, volumes, .. } = &mut *cx.inventory;
         if volumes.get(&id.segment.0).is_none_or(|volume| volume.rule.no_prediction) {
@@ -92,12 +103,17 @@ impl Prefetcher {
     }
 
     /// The promotion for the most urgent guess, and its eviction.
-    pub(super) fn next_guess(&mut self, cx: &Context<'_>, chunks: &mut ChunkPolicy) -> Option<Swap> {
+    pub(super) fn next_guess(
+        &mut self,
+        cx: &Context<'_>,
+        chunks: &mut ChunkPolicy,
+    ) -> Option<Swap> {
         while let Some(id) = self.guesses.pop_front() {
             // A chunk that has been read since the guess is an ordinary miss.
             let heat = cx.inventory.table.get(id).filter(|heat| heat.is(AHEAD));
             if heat.is_some_and(|heat| heat.age_seconds(cx.now) < QUEUE_SECONDS)
-                && let Some(swap) = chunks.promote(cx, id, cx.inventory.tiers.fastest(), Claim::Guess)
+                && let Some(swap) =
+                    chunks.promote(cx, id, cx.inventory.tiers.fastest(), Claim::Guess)
             {
                 self.offered = Some(id);
                 // Charge the eviction to the guess only if the volume does not promote on a miss. Otherwise the miss would

@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use tidewater_proto::geometry::SNAPSHOT_AREA;
 
-use super::{CHUNK_BYTES, Access, table::SegmentKey};
+use super::{Access, CHUNK_BYTES, table::SegmentKey};
 
 /// Streams followed per shard.
 const STREAMS: usize = 32;

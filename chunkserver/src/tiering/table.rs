@@ -172,10 +172,10 @@ impl Table {
         Some(segment.0[segment.find(id.chunk).ok()?])
     }
 
-    /// The heat by which a chunk is ranked.
-    pub(super) fn ranked(&self, id: ChunkId) -> Option<Heat> {
+    /// The heat by which a chunk is ranked, and the role of its replica.
+    pub(super) fn ranked(&self, id: ChunkId) -> Option<(Heat, Role)> {
         let segment = self.0.get(&id.segment)?;
-        Some(segment.1.ranked(segment.0[segment.find(id.chunk).ok()?]))
+        Some((segment.1.ranked(segment.0[segment.find(id.chunk).ok()?]), segment.1))
     }
 
     pub(super) fn get_mut(&mut self, id: ChunkId) -> Option<&mut Heat> {

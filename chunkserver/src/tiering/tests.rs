@@ -130,9 +130,19 @@ impl Model {
     fn access(&mut self, volume: u64, offset: u64, bytes: u64, is_read: bool) -> bool {
         let hit = self.chunks.tier(id(volume, offset / CHUNK_BYTES)) == Some(0);
         let access = Access { segment: (volume, 0), offset, bytes, is_read };
-        self.policy.access(self.now, &access, &self.chunks);
+        self.request(&access);
         self.step(STEP);
         hit
+    }
+
+    /// Records a request. Completes the fill of its last chunk, and returns the source of that chunk.
+    fn request(&mut self, access: &Access) -> Source {
+        let mut source = Source::Chunk;
+        self.policy.access_routed(self.now, access, &self.chunks, |_, routed| source = routed);
+        if let (Source::Fill(run), Some(pieces)) = (&source, &mut self.policy.pieces) {
+            run.ids().for_each(|id| pieces.loaded(id));
+        }
+        source
     }
 
     /// Reads one block of each chunk of each volume, `rounds` times.

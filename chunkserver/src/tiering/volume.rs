@@ -6,6 +6,8 @@ use super::{
     TIERS,
     heat::{AHEAD, Heat, PASSED, Ticks},
     payback::Payback,
+    plain::Plain,
+    table::Role,
 };
 
 /// Idle time after which a scan is taken to have left a chunk.
@@ -81,6 +83,8 @@ pub struct Census {
 /// How chunks are ordered for eviction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ranking {
+    /// The plain policy that the shard follows instead of its own.
+    pub(super) plain: Option<Plain>,
     /// Whether recency or frequency dominates.
     pub(super) by_recency: bool,
     /// The time that a promotion takes. Differences in age below it say little.
@@ -123,8 +127,8 @@ impl Volume {
         Some((self.rule.quota_ratio? * self.census.demand).round() as i64 - self.fast_chunks)
     }
 
-    /// Pins, quotas and expiry are defined on chunks, so pieces would evade them.
-    pub(super) fn allows_pieces(&self) -> bool {
+    /// Whether heat alone places the chunks. Pieces would evade a pin, a quota or an expiry, which are defined on chunks.
+    pub(super) fn is_automatic(&self) -> bool {
         self.rule.pin.is_none() && self.rule.quota_ratio.is_none() && self.rule.cold_after.is_none()
     }
 
@@ -158,7 +162,13 @@ impl Volume {
     }
 
     /// The value of keeping a chunk on its tier. The lowest is evicted first.
-    pub(super) fn priority(&self, heat: Heat, now: Ticks, ranking: Ranking) -> f32 {
+    pub(super) fn priority(&self, heat: Heat, role: Role, now: Ticks, ranking: Ranking) -> f32 {
+        if let Some(plain) = ranking.plain {
+            let value = self.weight * plain.priority(heat, now);
+            // Chunks that this server does not serve keep their order, below all others.
+            let is_served = role == Role::Serving && heat.visits > 0;
+            return if is_served { value } else { -1.0 / (1.0 + value) };
+        }
         let age = heat.age_seconds(now);
         let age = if self.is_due(heat, now) { age.min(PREWARM_AGE_SECONDS) } else { age };
         let is_awaited = heat.is(AHEAD) && age < AWAITED_SECONDS + 3.0 * ranking.delay_seconds;

@@ -35,6 +35,13 @@ pub struct Timing {
     pub latency: Duration,
 }
 
+impl Timing {
+    /// The time that a small read waits for an idle device.
+    pub(super) fn miss(self) -> Duration {
+        self.speed.seek + self.latency
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     pub(super) timing: Timing,
@@ -64,9 +71,9 @@ impl Waits {
         Self { delay, ..Self::default() }
     }
 
-    /// The time that a small read waits for an idle device.
-    pub(super) fn miss(&self) -> Duration {
-        self.timing.speed.seek + self.timing.latency
+    /// The end of the latest cold read.
+    pub(super) fn answered(&self) -> Duration {
+        self.answered
     }
 
     fn move_time(&self) -> Duration {
@@ -144,9 +151,14 @@ impl Waits {
         }
     }
 
+    /// Queues a load of pieces.
+    pub(super) fn load(&mut self, now: Duration, (at, bytes): (u64, u64)) {
+        self.arm.serve(self.timing.speed, now, at, bytes);
+    }
+
     /// The waiting that a move is expected to cause, in misses.
     pub(super) fn move_cost(&self) -> f32 {
-        self.exposure * self.swap_seconds() / self.miss().as_secs_f32().max(1e-6)
+        self.exposure * self.swap_seconds() / self.timing.miss().as_secs_f32().max(1e-6)
     }
 
     /// The terms for guesses, if the fastest tier holds `capacity` chunks. The break-even share may exceed 1.

@@ -1,6 +1,8 @@
 //! The replay's own model, and the traces that all tests share.
 
 mod chunks;
+mod fallback;
+mod loads;
 mod pieces;
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
@@ -10,11 +12,7 @@ use super::{budget::Budget, *};
 const SETUP: Setup =
     Setup { fast_share: 0.1, delay: Duration::from_millis(20), bytes_per_second: 64 << 20 };
 
-fn reads(
-    chunks: impl IntoIterator<Item = u64>,
-    bytes: u32,
-    gap_us: u64,
-) -> Vec<Request> {
+fn reads(chunks: impl IntoIterator<Item = u64>, bytes: u32, gap_us: u64) -> Vec<Request> {
     let read = |(number, chunk): (u64, u64)| Request {
         time_us: number * gap_us,
         offset: chunk * CHUNK_BYTES,

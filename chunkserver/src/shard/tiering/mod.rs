@@ -128,7 +128,8 @@ impl Tiering {
 
     /// The chunks of a segment that clients use often, and have used `within` this time.
     pub(super) fn read_hot(&self, segment: SegmentId, now: Time, within: Duration) -> ChunkSet {
-        let hot = self.policy.inventory.frequent(key(segment), Duration::from_micros(now.0), within);
+        let hot =
+            self.policy.inventory.frequent(key(segment), Duration::from_micros(now.0), within);
         hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
 
@@ -185,8 +186,8 @@ impl Tiering {
         let access =
             Access { segment, offset: extent.offset(), bytes: extent.len(), is_read: false };
         if let Some(pieces) = &mut self.policy.pieces {
- access.chunks().for_each(|chunk| pieces.write(&access, chunk, false));
-}
+            access.chunks().for_each(|chunk| pieces.write(&access, chunk, false));
+        }
     }
 
     /// Merges the heat that a primary has sent.

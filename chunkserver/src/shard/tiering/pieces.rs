@@ -19,7 +19,7 @@ pub(super) fn enable(policy: &mut ShardTiering, cx: &Context<'_>) {
         .any(|device| store.is_slow(device) && !device.is_draining() && !device.has_failed())
     {
         policy.pieces = None;
-return;
+        return;
     }
     if policy.pieces.is_some() {
         return;
@@ -74,8 +74,9 @@ pub(super) fn shrink(policy: &mut ShardTiering, cx: &mut Context<'_>) {
 
 /// Starts loading the next pieces if their device is idle, so that a client's cache miss waits for one load at most.
 pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
-    let Some(pieces) = &mut policy.pieces else { return };
-    let Some(chunk) = pieces.next_loaded_chunk() else { return };
+    let Some(chunk) = policy.pieces.as_ref().and_then(|pieces| pieces.next_loaded_chunk()) else {
+        return;
+    };
     let contents = cx.contents;
     let replica_of = |segment| cx.replicas.by_segment.get(&segment_id(segment)).copied();
     let device_of = |replica, chunk: u16| contents.device_for(replica, chunk.into());
@@ -86,7 +87,7 @@ pub(super) fn start_load(policy: &mut ShardTiering, cx: &mut Context<'_>) {
             return;
         }
     }
-    let Some(run) = pieces.next_load(cx.uptime(), &policy.inventory) else { return };
+    let Some(run) = policy.next_load(cx.uptime()) else { return };
     let chunk = run.first().chunk();
     cx.reads.pieces.want(&run);
     reconcile(policy, cx);

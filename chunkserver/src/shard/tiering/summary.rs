@@ -35,7 +35,9 @@ impl Tiering {
         let maps = self.maps.iter();
         let report = rpc::TierReport {
             counters: (0..TIERS).map(counters).collect(),
-            volumes: policy.inventory.census()
+            volumes: policy
+                .inventory
+                .census()
                 .map(|(id, census)| volume_heat(id, census, policy.benefit(id)))
                 .collect(),
             maps: maps.map(|&(volume, cell)| self.heat_map(cx, volume, cell)).collect(),
@@ -53,7 +55,8 @@ impl Tiering {
         let stride = (led.len() as u64 * segment_chunks).div_ceil(MAP_CHUNKS_MAX).max(1);
         let mut cells = BTreeMap::new();
         for segment in led.into_iter().map(Replica::segment) {
-            for (chunk, accesses, tier, class) in policy.inventory.chunks(key(segment), stride as usize, now)
+            for (chunk, accesses, tier, class) in
+                policy.inventory.chunks(key(segment), stride as usize, now)
             {
                 // Higher numbers are not part of the volume's address space.
                 if u64::from(chunk) >= segment_chunks {

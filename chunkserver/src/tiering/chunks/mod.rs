@@ -38,7 +38,7 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
     Pin,
-    /// A miss in a volume with reuse, or read-ahead.
+    /// A miss in a volume with reuse or under a plain policy, or read-ahead.
     Recency,
     Frequency,
     /// The order of earlier reads suggests that the chunk is read next.
@@ -80,13 +80,18 @@ impl ChunkPolicy {
     }
 
     /// Ends the payback trials that a read decides. Returns whether the chunk is still on trial.
-    pub(super) fn end_trials(&mut self, inventory: &mut Inventory, id: ChunkId, time: Duration) -> bool {
+    pub(super) fn end_trials(
+        &mut self,
+        inventory: &mut Inventory,
+        id: ChunkId,
+        time: Duration,
+    ) -> bool {
         let is_open = self.trials.accessed(id, time, |volume, won| {
             self.payback.end(won);
             inventory.volumes.entry(volume).and_modify(|volume| volume.payback.end(won));
         });
         inventory.table.set(id, ON_TRIAL, is_open);
- is_open
+        is_open
     }
 
     /// Handles a read of a chunk below the fastest tier.
@@ -120,8 +125,10 @@ impl ChunkPolicy {
     }
 
     pub(super) fn enqueue(&mut self, inventory: &mut Inventory, id: ChunkId, claim: Claim) {
-        let is_below = |heat: Heat| heat.tier().is_some_and(|tier| tier > inventory.tiers.fastest());
-        if !inventory.table.get(id).is_some_and(|heat| is_below(heat) && !heat.is(QUEUED | MOVING)) {
+        let is_below =
+            |heat: Heat| heat.tier().is_some_and(|tier| tier > inventory.tiers.fastest());
+        if !inventory.table.get(id).is_some_and(|heat| is_below(heat) && !heat.is(QUEUED | MOVING))
+        {
             return;
         }
         if self.queue.len() == QUEUE_MAX

@@ -106,7 +106,13 @@ impl ChunkPolicy {
     }
 
     /// The promotion of a chunk, if its `claim` is good enough for a free slot or against a victim.
-    pub(in crate::tiering) fn promote(&mut self, cx: &Context<'_>, id: ChunkId, to: usize, claim: Claim) -> Option<Swap> {
+    pub(in crate::tiering) fn promote(
+        &mut self,
+        cx: &Context<'_>,
+        id: ChunkId,
+        to: usize,
+        claim: Claim,
+    ) -> Option<Swap> {
         let Inventory { table, tiers, volumes, drain_only, .. } = &*cx.inventory;
         let heat = table.get(id).filter(|heat| !heat.is(MOVING))?;
         let from = heat.tier()?;
@@ -140,13 +146,13 @@ impl ChunkPolicy {
         while scored.len() < VICTIMS_COMPARED
             && let Some(id) = victims.pop_front()
         {
-            if let (Some(volume), Some(heat)) =
+            if let (Some(volume), Some((heat, role))) =
                 (volumes.get(&id.segment.0), table.ranked(id))
                 && heat.tier() == Some(tier)
                 && !heat.is(MOVING)
                 && volume.rule.pin != Some(tier)
             {
-                scored.push((volume.priority(heat, cx.now, cx.ranking), id));
+                scored.push((volume.priority(heat, role, cx.now, cx.ranking), id));
             }
         }
         scored.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -164,32 +170,36 @@ fn is_protected(cx: &Context<'_>, id: ChunkId) -> bool {
     found.is_some_and(|(volume, heat)| volume.protects(heat, cx.now))
 }
 
-    fn displaces(cx: &Context<'_>, id: ChunkId, victim: ChunkId, claim: Claim) -> Option<bool> {
- let Context { now, ranking, .. } = *cx;
- let Inventory { table, volumes, .. } = &*cx.inventory;
-        let both = |id: ChunkId| Some((volumes.get(&id.segment.0)?, table.ranked(id)?));
-        let (ours, new) = both(id)?;
-        let (theirs, old) = both(victim)?;
-        let bonus =
-            if claim != Claim::Frequency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
-        let is_better =
-            bonus * ours.priority(new, now, ranking) > theirs.priority(old, now, ranking);
-        let is_for_readers = new.is_read() || new.is(AHEAD);
-        let bar = if is_for_readers && !old.is_read() { 0.0 } else { theirs.frequency(old, now) };
-        let is_more_frequent = is_clearly_more_frequent(ours.frequency(new, now), bar, ours.weight);
-        let is_protected = old.is_read() && theirs.protects(old, now);
-        let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
-        // A one-off read may not evict a protected chunk. A slow scan that reads a chunk often may, and later reuses that slot.
-        let is_one_off = !new.is_reused(now) && new.accesses(now) < FREQUENT_ACCESSES;
-        let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
-        Some(match claim {
-            Claim::Pin => true,
-            _ if !is_for_readers && theirs.is_needed(old, now) => false,
-            _ if is_protected && (is_one_off || is_outranked && !is_more_frequent) => false,
-            Claim::Recency | Claim::Guess => is_better,
-            Claim::Frequency => is_better && (is_more_frequent || is_due),
-        })
+fn displaces(cx: &Context<'_>, id: ChunkId, victim: ChunkId, claim: Claim) -> Option<bool> {
+    let Context { now, ranking, .. } = *cx;
+    let Inventory { table, volumes, .. } = &*cx.inventory;
+    let both = |id: ChunkId| Some((volumes.get(&id.segment.0)?, table.ranked(id)?));
+    let (ours, (new, new_role)) = both(id)?;
+    let (theirs, (old, old_role)) = both(victim)?;
+    let gained = ours.priority(new, new_role, now, ranking);
+    let lost = theirs.priority(old, old_role, now, ranking);
+    if let Some(plain) = ranking.plain.filter(|_| claim != Claim::Pin) {
+        // Without a request, two equal chunks would keep replacing each other.
+        return Some(plain.displaces(gained, lost) && (claim == Claim::Recency || gained > lost));
     }
+    let bonus = if claim != Claim::Frequency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
+    let is_better = bonus * gained > lost;
+    let is_for_readers = new.is_read() || new.is(AHEAD);
+    let bar = if is_for_readers && !old.is_read() { 0.0 } else { theirs.frequency(old, now) };
+    let is_more_frequent = is_clearly_more_frequent(ours.frequency(new, now), bar, ours.weight);
+    let is_protected = old.is_read() && theirs.protects(old, now);
+    let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
+    // A one-off read may not evict a protected chunk. A slow scan that reads a chunk often may, and later reuses that slot.
+    let is_one_off = !new.is_reused(now) && new.accesses(now) < FREQUENT_ACCESSES;
+    let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
+    Some(match claim {
+        Claim::Pin => true,
+        _ if !is_for_readers && theirs.is_needed(old, now) => false,
+        _ if is_protected && (is_one_off || is_outranked && !is_more_frequent) => false,
+        Claim::Recency | Claim::Guess => is_better,
+        Claim::Frequency => is_better && (is_more_frequent || is_due),
+    })
+}
 
 fn demotion(cx: &Context<'_>, id: ChunkId) -> Option<Move> {
     let Inventory { table, tiers, classes, .. } = &*cx.inventory;

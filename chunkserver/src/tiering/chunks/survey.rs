@@ -147,7 +147,7 @@ impl Survey {
                 let id = ChunkId { segment: key, chunk: heat.chunk };
                 pass.list(
                     id,
-                    segment.1.ranked(heat),
+                    (segment.1.ranked(heat), segment.1),
                     class,
                     volume,
                     (&inventory.tiers, ranking, now),
@@ -198,7 +198,7 @@ impl Pass {
     fn list(
         &mut self,
         id: ChunkId,
-        heat: Heat,
+        (heat, role): (Heat, Role),
         class: usize,
         volume: &mut Volume,
         (tiers, ranking, now): (&Tiers, Ranking, Ticks),
@@ -222,7 +222,7 @@ impl Pass {
         if must_move || required == Some(tier) {
             return;
         }
-        let priority = || volume.priority(heat, now, ranking);
+        let priority = || volume.priority(heat, role, now, ranking);
         if tier < tiers.slowest() {
             self.findings.evictable[tier] += 1;
             self.victims.entry(Pool::Tier(tier)).or_default().offer(priority(), id);

@@ -120,7 +120,7 @@ impl PieceCache {
             cache: Cache::new(slots as usize * CHUNK_PIECES as usize),
             admission: Admission::default(),
             neighbours: Neighbours::default(),
-            guesses: Guesses::new(timing.speed.seek + timing.latency),
+            guesses: Guesses::new(timing.miss()),
             share: FlashShare::new(slots),
             timing,
             served: BTreeSet::new(),
@@ -184,8 +184,10 @@ impl PieceCache {
 
     /// Records the part of a read in one chunk, and returns its source.
     pub(super) fn read(&mut self, access: &Access, chunk: ChunkId, reader: &Reader<'_>) -> Source {
-        let Some(volume) = reader.inventory.volumes.get(&chunk.segment.0) else { return Source::Chunk };
-        if !volume.allows_pieces() || !reader.inventory.is_flash_scarce() {
+        let Some(volume) = reader.inventory.volumes.get(&chunk.segment.0) else {
+            return Source::Chunk;
+        };
+        if !volume.is_automatic() || !reader.inventory.is_flash_scarce() {
             return Source::Chunk;
         }
         let run = &Run::of_access(access, chunk);
@@ -298,9 +300,19 @@ impl PieceCache {
     /// Compares the wait of the latest read with its wait in a tier of the most frequently read chunks.
     pub(super) fn compare(&mut self, lfu_wait: Option<f32>) {
         let Some((wait, lfu_wait)) = self.wait.take().zip(lfu_wait) else { return };
-        if !self.share.compare(lfu_wait - wait) {
-            return;
+        if self.share.compare(lfu_wait - wait) {
+            self.change_sides();
         }
+    }
+
+    /// Gives chunks the whole tier, until the simulated pieces lead again.
+    pub(super) fn concede(&mut self) {
+        if self.share.concede() {
+            self.change_sides();
+        }
+    }
+
+    fn change_sides(&mut self) {
         self.loads.clear();
         for id in self.cache.ids(..) {
             if self.is_active() {
@@ -366,8 +378,7 @@ impl PieceCache {
         self.loads.front().map(Load::chunk)
     }
 
-    /// Starts the next load. Call it only while the slowest tier is idle.
-    pub fn next_load(&mut self, time: Duration, inventory: &Inventory) -> Option<Run> {
+    pub(super) fn next_load(&mut self, time: Duration, inventory: &Inventory) -> Option<Run> {
         while let Some(load) = self.loads.pop_front() {
             let wanted = match &load {
                 Load::Neighbours(run) => run.clone(),

@@ -37,7 +37,7 @@ impl<'a> PieceScope<'a> {
         heat.tier() == Some(self.slowest)
             && !heat.is(AHEAD)
             && heat.read_share() >= 1.0
-            && volume.allows_pieces()
+            && volume.is_automatic()
             && !volume.rule.prewarm
             && self.pieces.is_some_and(|pieces| pieces.suffice_for(id, self.capacity))
     }

@@ -20,10 +20,9 @@ const SHARE_MIN: f64 = 0.03;
 /// The largest fraction of the usable flash that is set aside for prewarming. The split normally follows cache misses,
 /// but a volume has none before its forecast peak begins.
 const FORECAST_SHARE_MAX: f64 = 0.5;
-/// A change of sides refills the tier, so the other side must first lead by this many misses per sampled slot.
-const LEAD_PER_SLOT: f32 = 4.0;
-/// A smaller lead may be chance.
-const LEAD_MIN: f32 = 128.0;
+/// A change of sides refills the tier, so the other side must first lead by one miss per sampled slot. A lead below this
+/// number may be chance.
+const LEAD_MIN: u64 = 128;
 
 /// The newest of a sequence of ids.
 #[derive(Debug)]
@@ -95,12 +94,18 @@ impl FlashShare {
     /// Records the waiting that pieces save on one read, in misses. Returns whether the lead changes.
     pub(super) fn compare(&mut self, saved: f32) -> bool {
         self.regret = (self.regret + if self.pieces_lead { -saved } else { saved }).max(0.0);
-        let changes = self.regret > LEAD_MIN.max(LEAD_PER_SLOT * self.slots_max().min(SLOTS_MAX) as f32);
+        let changes = self.regret > self.slots_max().clamp(LEAD_MIN, SLOTS_MAX) as f32;
         if changes {
             self.pieces_lead = !self.pieces_lead;
             self.regret = 0.0;
         }
         changes
+    }
+
+    /// Gives chunks the whole tier, and returns whether pieces have led until now.
+    pub(super) fn concede(&mut self) -> bool {
+        self.regret = 0.0;
+        std::mem::take(&mut self.pieces_lead)
     }
 
     pub(super) fn slots_max(&self) -> u64 {
@@ -120,7 +125,8 @@ impl FlashShare {
 
     /// The number of pieces that fit. While chunks lead, the simulated pieces have the whole tier.
     pub(super) fn piece_room(&self) -> usize {
-        let slots = if self.pieces_lead { self.room.min(self.slots_max()) } else { self.slots_max() };
+        let slots =
+            if self.pieces_lead { self.room.min(self.slots_max()) } else { self.slots_max() };
         slots as usize * CHUNK_PIECES as usize
     }
 

@@ -36,11 +36,7 @@ fn read(model: &mut Model, offset: u64) -> Source {
 
 fn read_and_pause(model: &mut Model, offset: u64, pause: Duration) -> Source {
     let access = Access { segment: (1, 0), offset, bytes: BLOCK, is_read: true };
-    let mut source = Source::Chunk;
-    model.policy.access_routed(model.now, &access, &model.chunks, |_, routed| source = routed);
-    if let Source::Fill(run) = &source {
-        run.ids().for_each(|id| pieces(model).loaded(id));
-    }
+    let source = model.request(&access);
     pieces(model).take_dropped();
     model.step(pause);
     source
@@ -66,6 +62,31 @@ fn pins_take_precedence_over_pieces() {
     model.rule(2, Rule { pin: Some(0), ..Rule::default() });
     model.wait(3);
     assert_eq!(model.count(2, 0..1_000, 0), 32);
+}
+
+#[test]
+fn pins_and_quotas_bind_while_the_shard_follows_lru() {
+    let mut model = model();
+    for volume in [3, 4] {
+        model.policy.inventory.add_segment((volume, 0));
+        (0..8).for_each(|chunk| model.put(id(volume, chunk), 2));
+    }
+    let mut hits = 0;
+    for chunk in 0..1_000 {
+        let quota_ratio = Some(2.0 / model.census(4).demand.max(1.0));
+        model.policy.set_rules(|volume| match volume {
+            2 => Rule { pin: Some(2), ..Rule::default() },
+            3 => Rule { pin: Some(0), ..Rule::default() },
+            4 => Rule { quota_ratio, ..Rule::default() },
+            _ => Rule::default(),
+        });
+        // Only LRU promotes a chunk for a single write.
+        model.access(1, chunk * CHUNK_BYTES, BLOCK, false);
+        hits += usize::from(model.access(1, chunk.saturating_sub(5) * CHUNK_BYTES, BLOCK, true));
+        model.heat(&[2, 4], chunk % 8..chunk % 8 + 1, 1);
+    }
+    assert!(hits > 800, "{hits} hits");
+    assert_eq!([2, 3, 4].map(|volume| model.count(volume, 0..8, 0)), [0, 8, 2]);
 }
 
 #[test]
@@ -181,7 +202,7 @@ fn a_load_does_not_evict_the_piece_whose_read_has_just_begun() {
     let mut loads = 0;
     for &offset in offsets.iter().cycle().take(8 * offsets.len()) {
         read(&mut model, offset);
-        if let Some(run) = model.policy.pieces.as_mut().unwrap().next_load(model.now, &model.policy.inventory) {
+        if let Some(run) = model.policy.next_load(model.now) {
             loads += 1;
             run.ids().for_each(|id| pieces(&mut model).loaded(id));
         }

@@ -113,7 +113,8 @@ fn imported_history_predicts_the_first_pass() {
         slow_reads(&mut model, &order)
     };
     let with = slow_after(source.policy.export((1, 0), source.now));
-    let without = slow_after(Some(source.policy.inventory.table.0[&(1, 0)].encode(ticks(source.now))));
+    let without =
+        slow_after(Some(source.policy.inventory.table.0[&(1, 0)].encode(ticks(source.now))));
     assert!(with < 30 && without >= 180, "{with} and {without} slow reads");
 }
 

@@ -3,10 +3,7 @@
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
-use crate::{
-    arm::Speed,
-    tiering::waits::Waits,
-};
+use crate::{arm::Speed, tiering::waits::Waits};
 
 /// Eight passes over 200 chunks in one scattered order.
 pub(super) fn passes() -> Vec<u64> {
@@ -50,8 +47,9 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
         for chunk in passes() {
             model.step(4 * STEP);
             // A read of volume 2 arrives just as a guess starts to occupy the disk.
-            let guessed =
-                (0..200).map(|chunk| id(1, chunk)).find(|&id| model.policy.prefetcher.is_guessed(id));
+            let guessed = (0..200)
+                .map(|chunk| id(1, chunk))
+                .find(|&id| model.policy.prefetcher.is_guessed(id));
             if let Some(chunk) = guessed.filter(|_| copies) {
                 model.policy.copies(model.now, Move { chunk, from: 2, to: 0 });
             }

@@ -4,10 +4,8 @@ use std::io::Read;
 
 use serde::Serialize;
 use tidewater_base::block_trace::{self, TraceError};
-use tidewater_replay::{
-    Score, Setup, replay_parts, replay_pieces, replay_with_progress,
-};
 use tidewater_proto::units::counted;
+use tidewater_replay::{Score, Setup, replay_parts, replay_pieces, replay_with_progress};
 
 use crate::{
     failure::{Code, Failure},
