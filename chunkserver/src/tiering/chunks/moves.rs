@@ -4,7 +4,7 @@ use super::{ChunkPolicy, Claim, Move, survey::Pool};
 use crate::tiering::{
     TIERS,
     classes::features,
-    heat::{AHEAD, EVACUATE, FREQUENT_ACCESSES, Heat, MOVING, QUEUED},
+    heat::{AHEAD, EVACUATE, FREQUENT_ACCESSES, MOVING, QUEUED},
     inventory::Inventory,
     policy::Context,
     table::ChunkId,
