@@ -108,19 +108,16 @@ fn replicas_on_a_lost_device_are_rebuilt_and_the_other_devices_keep_serving() {
     let before = copies(&scene.cluster, scene.volume, run.server);
 
     disk.fail();
-    let spare = scene.cluster.server_run(SPARE).expect("up").server;
     let volume = scene.volume;
     let is_replaced = |cluster: &Cluster| {
         // The server detects the failure when it destages to the device.
         write(&mut nbd, 0, 2);
-        let [there, here] = [run.server, spare].map(|server| copies(cluster, volume, server)[0]);
-        if there != before[0] && here.is_some() {
-            Ok(())
-        } else {
-            Err(format!("{there:?} {here:?}"))
-        }
+        // The new replica is on the spare, or on the server's other device if the spare has answered too slowly.
+        let members = cluster.segments(volume).map_err(|e| e.to_string())?.remove(0).members;
+        let has_lost_one = members.iter().any(|member| Some(member.replica) == before[0]);
+        if members.len() == 3 && !has_lost_one { Ok(()) } else { Err(format!("{members:?}")) }
     };
-    scene.cluster.await_condition("a new copy", HEAL_LIMIT, is_replaced).expect("on the spare");
+    scene.cluster.await_condition("a new replica", HEAL_LIMIT, is_replaced).expect("rebuilt");
     scene.await_full_redundancy();
     check(&mut nbd, 0, 2);
 

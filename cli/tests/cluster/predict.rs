@@ -27,7 +27,11 @@ struct Fixture {
 
 impl Fixture {
     fn start(program: Program) -> Self {
-        let spec = Spec { metas: 1, parent: None, step: STEP, programs: vec![program], seed: 1 };
+        Self::with_step(program, STEP)
+    }
+
+    fn with_step(program: Program, step: Duration) -> Self {
+        let spec = Spec { metas: 1, parent: None, step, programs: vec![program], seed: 1 };
         let (cluster, load) = contention::start(&spec).unwrap();
         Self { load, cluster }
     }
@@ -256,9 +260,8 @@ fn an_overloaded_volume_moves_only_when_approved_and_within_the_budget() {
 
 #[test]
 fn a_new_volume_has_the_same_score_everywhere() {
-    let mut fixture = Fixture::start(Program::daily("shop", 1, 0..1));
-    // A score changes only with a step of the forecasts, so it is steady at this interval.
-    fixture.ok("predict set --mode off --interval 1h");
+    // A score changes only with a step of the forecasts, so the volume keeps the score of its first load.
+    let mut fixture = Fixture::with_step(Program::daily("shop", 1, 0..1), Duration::from_hours(1));
     let agreed = fixture.cluster.await_condition("one score", LIMIT, |cluster| {
         let scores = [
             ("top volumes", "/items/0/affinity"),
@@ -277,5 +280,5 @@ fn a_new_volume_has_the_same_score_everywhere() {
         scores.iter().all(agrees).then_some(()).ok_or(format!("{scores:?} and {stored:?}"))
     });
     agreed.unwrap_or_else(|error| panic!("{error}"));
-    fixture.check_data();
+    assert_eq!(fixture.load.finish().wrong, None);
 }
