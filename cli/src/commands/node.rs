@@ -79,9 +79,16 @@ async fn set(
     cordoned: Option<bool>,
     draining: Option<bool>,
 ) -> Result<(), Failure> {
+    let mut changed = Vec::new();
     for server in ServerArg::resolve_all(context, &[node]).await? {
         let request = rpc::SetServerRequest { server, cordoned, draining };
-        context.cluster.set_server(request).await?;
+        if let Err(error) = context.cluster.set_server(request).await {
+            if !changed.is_empty() {
+                eprintln!("warning: the change remains in effect for {}", changed.join(", "));
+            }
+            return Err(error.into());
+        }
+        changed.push(format!("s{server}"));
     }
     context.output.done()
 }

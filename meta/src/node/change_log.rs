@@ -90,9 +90,12 @@ impl Logged {
     fn servers(&mut self, consensus: &Consensus, fleet: &Fleet) {
         let all =
             Statuses::of_all(&consensus.view().state, &fleet.overview().detector, consensus.now());
+        let is_starting = |id| fleet.overview().detector.heartbeats.is_starting(id);
         let down =
             all.iter().filter(|(_, status)| matches!(status.liveness, Liveness::Dead { .. }));
-        let down: BTreeSet<_> = down.map(|(id, _)| id).collect();
+        // A server counts as dead from its registration until its first heartbeat, which is no news.
+        let down = down.map(|(id, _)| id).filter(|&id| self.down.contains(&id) || !is_starting(id));
+        let down: BTreeSet<_> = down.collect();
         if let Some(servers) = names(consensus, down.difference(&self.down)) {
             tracing::warn!(%servers, "chunkservers are down");
         }
