@@ -172,8 +172,11 @@ impl Entry {
         for id in decision.sources.iter().chain(&decision.targets) {
             let Some(gauge) = gauges.servers.get(id) else { continue };
             let actual = gauge.explained();
-            let undone = actual + added.get(id).copied().unwrap_or(0.0);
-            relief += overload_cost(undone / gauge.limit) - overload_cost(actual / gauge.limit);
+            let added = added.get(id).copied().unwrap_or(0.0);
+            relief +=
+                overload_cost((actual + added) / gauge.limit) - overload_cost(actual / gauge.limit);
+            // This figure is shown beside the measured utilisation, so it must start from that one.
+            let undone = gauge.estimate.utilisation.unwrap_or(actual) + added;
             outcome.utilisation_if_undone =
                 Some(undone.max(outcome.utilisation_if_undone.unwrap_or(0.0)));
             self.saw_overload |= gauge.overloaded_ms > 0;

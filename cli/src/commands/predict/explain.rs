@@ -54,7 +54,7 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
         destinations: explanation.destinations.into_iter().map(destination).collect(),
         destinations_omitted: explanation.destinations_omitted,
     };
-    context.output.one(&view)?;
+    context.one_with_hosts(&view).await?;
     if context.output.format != Format::Table {
         return Ok(());
     }
@@ -78,11 +78,11 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
         Some([]) => line("assumed inputs: none")?,
         Some(inputs) => line(&format!("assumed inputs: {}", inputs.join("; ")))?,
     }
-    top_rows(context, &view.history, "steps")?;
-    top_rows(context, &view.moves, "segments")?;
+    top_rows(context, &view.history, "steps").await?;
+    top_rows(context, &view.moves, "segments").await?;
     let segment = view.assessed_segment.map(|index| format!(" for segment {index}"));
     line(&format!("\nservers considered{}:", segment.unwrap_or_default()))?;
-    context.output.list(&view.destinations)?;
+    context.list_with_hosts(&view.destinations).await?;
     if view.destinations_omitted > 0 {
         line(&format!("and {} that ranked lower", counted(view.destinations_omitted, "server")))?;
     }

@@ -115,12 +115,12 @@ fn mark(is_assumed: bool) -> &'static str {
 }
 
 /// Prints a blank line and the first rows, if there are any. `rest` describes the rows that are left out.
-fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Failure> {
+async fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
     line("")?;
-    context.output.list(&rows[..rows.len().min(ROWS_MAX)])?;
+    context.list_with_hosts(&rows[..rows.len().min(ROWS_MAX)]).await?;
     match rows.len().saturating_sub(ROWS_MAX) {
         0 => Ok(()),
         more => line(&format!("and {more} more {rest}; -o json lists all")),

@@ -114,9 +114,9 @@ pub(super) async fn show(context: &Context) -> Result<(), Failure> {
     };
     context.output.one(&view)?;
     if context.output.format == Format::Table {
-        top_rows(context, &view.servers, "servers with more headroom")?;
-        top_rows(context, &view.volumes, "with lower scores")?;
-        top_rows(context, &view.programs, "with lower scores")?;
+        top_rows(context, &view.servers, "servers with more headroom").await?;
+        top_rows(context, &view.volumes, "with lower scores").await?;
+        top_rows(context, &view.programs, "with lower scores").await?;
     }
     Ok(())
 }

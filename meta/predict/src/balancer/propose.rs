@@ -45,8 +45,20 @@ pub(super) fn proposals(draft: &Draft<'_>) -> Vec<Proposal> {
     groups.map(|group| proposal(draft, &group)).collect()
 }
 
+/// The first change whose result the proposal keeps. One round may move a segment twice, or move it back.
+fn assessed<'a>(draft: &'a Draft<'_>, group: &Group<'a>) -> &'a Change {
+    let is_kept = |change: &&Change| {
+        let result = group.segments.get(&change.key.segment());
+        !change.deferred
+            && change.key.volume() == group.first.key.volume()
+            && result.is_some_and(|(_, to)| *to == change.to)
+    };
+    draft.journal.iter().find(is_kept).unwrap_or(group.first)
+}
+
 fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
-    let Change { key, overload, reason, room_for, destinations, .. } = group.first;
+    let Change { key, overload, reason, room_for, .. } = group.first;
+    let assessed = assessed(draft, group);
     let index = key.volume();
     let volume = draft.volume(*key);
     let table = &draft.table;
@@ -100,10 +112,10 @@ fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
         slo_p99_seconds: volume.objective.and_then(|objective| objective.p99),
         source_utilisation: overload.utilisation.into(),
         promised_gain_seconds: if promises { undone.sum::<f32>().max(0.0).into() } else { 0.0 },
-        assessed_segment: Some(draft.segment(*key).index),
+        assessed_segment: Some(draft.segment(assessed.key).index),
         destinations_omitted: considered
-            .saturating_sub(group.first.from.len() + destinations.len()),
-        destinations: destinations.clone(),
+            .saturating_sub(assessed.from.len() + assessed.destinations.len()),
+        destinations: assessed.destinations.clone(),
     };
     let moves = group.segments.iter().map(|(&segment, &(_, target))| Move { segment, target });
     Proposal {

@@ -368,6 +368,11 @@ fn veto(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
                     row.id
                 )));
             }
+            if phase > Some(Phase::Done) && records_courses(step.state) {
+                let message =
+                    format!("cannot veto decision {}: its copy was already abandoned", row.id);
+                return Err(Rejected::conflict(message));
+            }
             let actor = actor.to_owned();
             let cause = format!("decision {} was vetoed", row.id);
             migration::apply(step, &migrations::Op::RollBack { id, actor, cause })?;

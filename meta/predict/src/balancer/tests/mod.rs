@@ -371,6 +371,13 @@ proptest! {
             let (copies, free): (Vec<_>, Vec<_>) = planned.proposals.iter().partition(|p| p.bytes > 0);
             prop_assert!(copied(&planned) <= policy.budget_bytes && copies.len() <= 3);
             prop_assert!(free.iter().map(|p| p.moves.len()).sum::<usize>() <= handovers);
+            for Proposal { volume, moves, explanation, .. } in &planned.proposals {
+                let segments = &cluster.volumes[*volume].segments;
+                let assessed = moves.iter().find(|m| Some(segments[m.segment].index) == explanation.assessed_segment);
+                let primary = &cluster.servers[assessed.expect("the assessed segment moves").target[0] as usize];
+                let mut chosen = explanation.destinations.iter().filter(|d| d.verdict == CandidateVerdict::Primary);
+                prop_assert!(chosen.all(|d| d.server == primary.name), "{:?} {:?}", explanation, moves);
+            }
             // Overfilling a server makes this panic.
             carry_out(&mut cluster, &planned);
             for (old, new) in before.volumes.iter().zip(&cluster.volumes) {

@@ -151,6 +151,16 @@ fn a_pending_decision_is_approved_vetoed_or_expires() {
 }
 
 #[test]
+fn a_veto_does_not_claim_a_rollback_that_had_another_cause() {
+    let mut world = world(Mode::Auto);
+    run(&mut world, 1, decide(1)).unwrap();
+    let roll_back = migrations::Op::RollBack { id: 1, actor: String::new(), cause: String::new() };
+    world.run(Command::Migration(roll_back)).unwrap();
+    assert!(run(&mut world, 2, Op::Veto { id: 1, actor: String::new() }).is_err());
+    assert_eq!(status(&world, 1), Status::Started);
+}
+
+#[test]
 fn an_ineffective_move_doubles_the_cooldown_until_a_move_succeeds() {
     let mut world = world(Mode::Auto);
     for (id, now_ms, paid, cooldown_ms) in [(1, 0, false, 200), (2, 200, true, 100)] {
