@@ -48,7 +48,7 @@ impl Inventory {
         }
     }
 
-    /// Whether the fastest tier is too small for the slow chunks. Otherwise it can simply hold all of them.
+    /// Whether the slowest tier holds more chunks than the fastest tier has room for.
     pub(super) fn is_flash_scarce(&self) -> bool {
         let fastest = self.tiers.fastest();
         let slowest = self.tiers.slowest();

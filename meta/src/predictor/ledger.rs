@@ -36,7 +36,7 @@ struct Entry {
     outcome: Outcome,
     /// The sum of the volume's request rates and the number of frames, by step of the promise.
     sums: Vec<(f32, f32)>,
-    /// The overload that the move has prevented. A move for proximity can also add some.
+    /// The seconds of overload that the move has prevented. Negative if the move has added overload.
     relief_seconds: f64,
     /// Whether one of the decision's servers was overloaded after the move.
     saw_overload: bool,

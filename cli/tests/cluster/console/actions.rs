@@ -161,7 +161,7 @@ fn edit_policies(page: &Page, shell: &Shell) {
     browser.await_text("main", &["every 15m", "24 newest, 24 hourly, 14 daily"]);
     page.open("policy-set", "standard");
     page.fill("schedule", &format!("02:00, 14:00{ENTER}"));
-    // The change deletes a snapshot only if a quarter of an hour has begun during the test.
+    // The form asks for confirmation only if the change deletes a snapshot, which depends on the time of the test.
     let is_open = "document.querySelector('dialog').open";
     browser.await_true(&format!("!{is_open} || document.activeElement.name === 'confirm'"));
     if browser.evaluate(is_open) == true {

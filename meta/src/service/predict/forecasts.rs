@@ -28,7 +28,7 @@ use crate::{
 
 const HISTORY_DEFAULT_STEPS: usize = 144;
 
-/// A volume's summary without its score and the fields that come from the replicated state.
+/// The forecast fields of a volume's summary. The caller adds the score, and the fields from the replicated state.
 fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScore {
     let outlook = &volume.outlook;
     let step_ms = models.interval_ms;
