@@ -196,6 +196,7 @@ bench: bench-binaries
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" states)
 	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" mount; fi)
+	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" hosts; fi)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.

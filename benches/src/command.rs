@@ -217,7 +217,7 @@ fn measure(
     Ok(())
 }
 
-fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
     let found = binary.canonicalize().with_context(|| binary.display().to_string())?;
     ensure!(found.is_file(), "{} is not a `tidewater` binary", binary.display());
     Ok(found)

@@ -313,7 +313,7 @@ impl Device {
     }
 
     /// A fio command that stays a single process, so that one signal stops it.
-    fn command(&self, pattern: [&str; 3]) -> Command {
+    pub(crate) fn command(&self, pattern: [&str; 3]) -> Command {
         let mut command = Command::new("fio");
         command.envs(self.variables.iter().cloned());
         command.args(["--name=load", "--thread", "--direct=1", "--randrepeat=0", "--norandommap"]);
@@ -323,14 +323,14 @@ impl Device {
 }
 
 /// Whether a process has exited, even if its parent has not yet reaped it.
-fn has_exited(pid: u32) -> bool {
+pub(crate) fn has_exited(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with('Z'))
 }
 
 /// Runs a command with standard output discarded. Stops it if this process is interrupted, or if one of `servers`
 /// exits, because a store's client may then wait for ever.
-fn run(command: &mut Command, servers: &[u32]) -> anyhow::Result<()> {
+pub(crate) fn run(command: &mut Command, servers: &[u32]) -> anyhow::Result<()> {
     let mut child = command.stdout(Stdio::null()).process_group(0).spawn()?;
     let ended = wait_until("fio", Duration::MAX, || match child.try_wait() {
         Ok(Some(status)) => Ok(Ok(status)),

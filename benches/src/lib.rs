@@ -19,6 +19,7 @@
 //! | [`slow`] | detection of a slow chunkserver |
 //! | [`rebuild`], [`loss`], [`windows`], [`plain`] | rebuild rate and its impact on clients |
 //! | [`scrape`] | Prometheus scraping |
+//! | `loop_device` | block devices on files |
 //! | [`machine`] | CPU, steal and memory accounting |
 //! | [`targets`], [`report`], [`number`] | targets and result tables |
 
@@ -35,6 +36,7 @@ pub mod health;
 pub mod idle;
 pub mod library;
 pub mod load;
+mod loop_device;
 pub mod loss;
 pub mod machine;
 pub mod number;

@@ -20,7 +20,12 @@ const HOT_BYTES: u64 = 128 << 20;
 /// Request size for warming the caches.
 const WARM_BYTES: u32 = 1 << 20;
 
-const fn sequential(name: &'static str, block_bytes: u32, depth: usize, read_ratio: f64) -> Mix {
+pub(crate) const fn sequential(
+    name: &'static str,
+    block_bytes: u32,
+    depth: usize,
+    read_ratio: f64,
+) -> Mix {
     Mix { sequential: true, ..Mix::random(name, block_bytes, depth, read_ratio) }
 }
 

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Ticks of `/proc` in a second: part of Linux's interface, whatever the kernel's own clock does.
@@ -138,6 +138,23 @@ pub fn own_cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
+/// The CPU time that other processes have used. Unlike a [`Probe`], this is exact enough for a fraction of a second.
+#[allow(unsafe_code, reason = "rustix has no CPU clocks of other processes")]
+pub(crate) fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
+    let of_process = |&pid: &u32| {
+        let mut clock = 0;
+        let mut time = libc::timespec::default();
+        // SAFETY: each call writes only to the variable that it is given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0
+                && libc::clock_gettime(clock, &raw mut time) == 0
+        };
+        ensure!(is_read, "process {pid} has exited");
+        Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
+    };
+    pids.iter().map(of_process).sum()
+}
+
 /// The most resident memory that this process has had, in MiB.
 ///
 /// # Errors
@@ -257,6 +274,14 @@ mod tests {
         let grown =
             ((now.known() - probe.known() - now.own + probe.own) * TICKS_PER_SECOND).round();
         assert!(grown >= 10.0, "{grown} ticks");
+    }
+
+    #[test]
+    fn cpu_clock_of_a_process_id_agrees_with_that_of_the_process() {
+        let before = own_cpu_seconds();
+        let by_id = cpu_seconds(&[std::process::id()]).expect("running");
+        assert!((before..=own_cpu_seconds()).contains(&by_id), "{before}, {by_id}");
+        assert!(cpu_seconds(&[1 << 23]).is_err(), "Linux has no such process id");
     }
 
     #[test]

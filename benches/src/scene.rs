@@ -13,7 +13,7 @@ use tidewater_launcher::{
 use tidewater_proto::geometry::SEGMENT_BYTES;
 
 use crate::{
-    features::run_cli,
+    features::tidewater,
     fio::{Call, Device, Job},
     frontend::Frontend,
     library::Place,
@@ -125,12 +125,9 @@ impl Scene {
         }
         let mut cluster = Cluster::start(spec)?;
         let filled = if setup.is_clone { PARENT } else { VOLUME };
-        // Use the cluster's own binary as the CLI, because a meta leader accepts management calls only from its own release.
-        let cli = setup.binary.clone().map_or_else(tidewater_launcher::binary, Ok)?;
         let size = (2 * filled_bytes).to_string();
         let replicas = REPLICAS.to_string();
-        run_cli(
-            &cli,
+        tidewater(
             &cluster,
             &["volume", "create", filled, "--size", &size, "--replicas", &replicas],
         )?;
@@ -146,8 +143,8 @@ impl Scene {
         if setup.is_clone {
             let snapshot = format!("{PARENT}@filled");
             scene.cluster.stop(gateway)?;
-            run_cli(&cli, &scene.cluster, &["snapshot", "create", &snapshot])?;
-            run_cli(&cli, &scene.cluster, &["snapshot", "clone", &snapshot, VOLUME])?;
+            tidewater(&scene.cluster, &["snapshot", "create", &snapshot])?;
+            tidewater(&scene.cluster, &["snapshot", "clone", &snapshot, VOLUME])?;
             scene.gateway = scene.cluster.add_gateway(&[export(VOLUME)])?;
         }
         Ok(scene)
@@ -169,24 +166,17 @@ impl Scene {
 
     /// The gateway's Unix socket for NBD.
     pub(crate) fn nbd(&self) -> anyhow::Result<Frontend> {
-        let file = config::read::<GatewayFile>(&self.gateway_file())?;
+        let file = config::read::<GatewayFile>(&gateway_file(&self.cluster, self.gateway))?;
         let socket = file.unix.context("the path of --dir is too long for a socket")?;
         Ok(Frontend::Nbd { socket, export: VOLUME })
     }
 
     /// Restarts the gateway with vhost-user, which a released binary lacks, and returns the volume's socket.
     pub(crate) fn serve_vhost_user(&mut self) -> anyhow::Result<PathBuf> {
-        let directory = self.cluster.directory().join("vhost");
-        let file = self.gateway_file();
         self.cluster.stop(self.gateway)?;
-        let setting = format!("vhost-user-dir = {}\n", serde_json::to_string(&directory)?);
-        fs::write(&file, setting + &fs::read_to_string(&file)?)?;
+        let directory = configure_vhost_user(&self.cluster, self.gateway)?;
         self.cluster.restart(self.gateway)?;
-        Ok(VhostUserDirectory::new(directory).request(VOLUME, IO_LIMIT)?)
-    }
-
-    fn gateway_file(&self) -> PathBuf {
-        self.cluster.directory().join(format!("{}.toml", self.gateway))
+        Ok(directory.request(VOLUME, IO_LIMIT)?)
     }
 
     /// The filled part of the volume, as fio reaches it over NBD.
@@ -270,4 +260,20 @@ impl Scene {
             servers: self.cluster.pids(),
         }
     }
+}
+
+/// Makes a gateway serve vhost-user-blk from its next start. Only one gateway of a cluster may do so at a time.
+pub(crate) fn configure_vhost_user(
+    cluster: &Cluster,
+    gateway: Daemon,
+) -> anyhow::Result<VhostUserDirectory> {
+    let directory = cluster.directory().join("vhost");
+    let file = gateway_file(cluster, gateway);
+    let setting = format!("vhost-user-dir = {}\n", serde_json::to_string(&directory)?);
+    fs::write(&file, setting + &fs::read_to_string(&file)?)?;
+    Ok(VhostUserDirectory::new(directory))
+}
+
+fn gateway_file(cluster: &Cluster, gateway: Daemon) -> PathBuf {
+    cluster.directory().join(format!("{gateway}.toml"))
 }

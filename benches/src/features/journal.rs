@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    path::Path,
     process::{Child, Command},
     time::Duration,
 };
@@ -20,6 +19,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     generator::{Mix, prefill, saturate},
+    loop_device::LoopDevice,
     number::median,
     table::{self, RESULTS, print_row},
 };
@@ -81,27 +81,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A loop device, until it is dropped.
-struct LoopDevice(String);
-
-impl LoopDevice {
-    fn create(image: &Path) -> anyhow::Result<Self> {
-        File::create(image)?.set_len(DISK_BYTES)?;
-        let ran = Command::new("losetup")
-            .args(["--find", "--show", "--direct-io=on"])
-            .arg(image)
-            .output()?;
-        ensure!(ran.status.success(), "losetup: {}", String::from_utf8_lossy(&ran.stderr));
-        Ok(Self(String::from_utf8(ran.stdout)?.trim().to_owned()))
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        drop(Command::new("losetup").args(["--detach", &self.0]).status());
-    }
-}
-
 /// A cluster of one host, which has its own `/var/lib` and `/srv`. The field order is the required drop order.
 struct Host {
     setup: Child,
@@ -116,7 +95,7 @@ impl Host {
         let directory = ScratchDir::create(None)?;
         let root = directory.path();
         let system = FaultyDisk::mount_below(root, "system", 1)?;
-        let disk = LoopDevice::create(&root.join("disk.img"))?;
+        let disk = LoopDevice::create(&root.join("disk.img"), DISK_BYTES)?;
         let [meta, shard, console] = [ports.take()?, ports.take()?, ports.take()?];
         let endpoint = format!("127.0.0.1:{meta}");
         let script = format!(
@@ -129,7 +108,7 @@ impl Host {
         let log = File::create(root.join("log"))?;
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-ec", &script]).current_dir(root);
-        command.env("DISK", &disk.0).env("SYSTEM", system.path()).env("BINARY", binary()?);
+        command.env("DISK", disk.path()).env("SYSTEM", system.path()).env("BINARY", binary()?);
         command.env(PARENT_VARIABLE, std::process::id().to_string());
         let setup = command.stdout(log.try_clone()?).stderr(log).spawn()?;
         let host = Self { setup, endpoint, _disk: disk, system, directory };

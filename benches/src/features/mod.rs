@@ -15,6 +15,7 @@ mod fairness;
 mod files;
 mod handover;
 mod hints;
+mod hosts;
 mod import;
 mod iscsi;
 mod journal;
@@ -32,6 +33,7 @@ mod sick;
 mod snapshots;
 mod standby;
 mod states;
+mod store;
 mod streams;
 mod telemetry;
 mod tiering;
@@ -41,7 +43,7 @@ mod volumes;
 mod webhook;
 mod witness;
 
-use std::{path::Path, process::Command};
+use std::process::Command;
 
 use anyhow::ensure;
 use tidewater_launcher::{Cluster, binary};
@@ -76,6 +78,8 @@ pub(crate) enum Feature {
     Files(files::Args),
     /// Hints: the waiting of block traces during a modelled live restore, with and without them
     Hints(hints::Args),
+    /// Three hosts with TLS and disks in memory: rate, CPU time and p99 of each interface, beside another store
+    Hosts(hosts::Args),
     /// `volume import` against `qemu-img convert` to the gateway
     Import(import::Args),
     /// iSCSI against NBD, and against `tgt` over a raw device
@@ -147,6 +151,7 @@ impl Feature {
             Self::Fairness(args) => fairness::run(args),
             Self::Files(args) => files::run(args),
             Self::Hints(args) => hints::run(args),
+            Self::Hosts(args) => hosts::run(args),
             Self::Import(args) => import::run(args),
             Self::Iscsi(args) => iscsi::run(args),
             Self::Handover(args) => handover::run(args),
@@ -179,16 +184,8 @@ impl Feature {
 
 /// Runs a `tidewater` command against the cluster, and returns its output.
 pub(crate) fn tidewater(cluster: &Cluster, args: &[&str]) -> anyhow::Result<serde_json::Value> {
-    run_cli(&binary()?, cluster, args)
-}
-
-/// Like [`tidewater`], with the CLI of another release.
-pub(crate) fn run_cli(
-    binary: &Path,
-    cluster: &Cluster,
-    args: &[&str],
-) -> anyhow::Result<serde_json::Value> {
-    let mut command = Command::new(binary);
+    // Use the cluster's own binary, because a meta leader accepts management calls only from its own release.
+    let mut command = Command::new(cluster.spec().binary.clone().map_or_else(binary, Ok)?);
     command.args(args).args(["-o", "json", "--timeout", "1m", "--endpoint"]);
     let ran = command.arg(cluster.endpoints().join(",")).output()?;
     ensure!(ran.status.success(), "{args:?}: {}", String::from_utf8_lossy(&ran.stderr));

@@ -4,7 +4,6 @@
 mod cost;
 mod database;
 mod results;
-mod store;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -15,8 +14,8 @@ use tidewater_launcher::{Cluster, ClusterSpec, DeviceSpec, ScratchDir};
 use self::{
     cost::Cost,
     results::{Life, PLAIN, Results, Run},
-    store::Store,
 };
+use super::store::Store;
 use crate::{
     compare::{Ceph, CephSizes, drain::Until, order, settle, usage::Meter},
     fio::Device,
@@ -27,7 +26,7 @@ const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 const READS: &str = "randread-4k-qd32";
 /// fio options that write no block twice, because only the first write after a snapshot preserves data. The job ends
 /// after one pass at the latest, and the LFSR generates each random offset once.
-const FIRST_WRITES_ONLY: &str = "--time_based=0 --random_generator=lfsr";
+pub(super) const FIRST_WRITES_ONLY: &str = "--time_based=0 --random_generator=lfsr";
 /// Ratio of stored data to cache size on a 4 TB server whose caches get about 13 GiB of its 64 GiB of memory.
 const DATA_PER_CACHE: u64 = 287;
 const ANCESTORS: usize = 4;

@@ -98,15 +98,21 @@ pub(super) fn tcp_only(chunkservers: usize) -> ClusterSpec {
     ClusterSpec { metas: 1, chunkservers, hosts, ..Default::default() }
 }
 
+/// Creates a CA in `directory`, and the TLS directories `server` and `admin` beside it.
+pub(super) fn issue_certificates(directory: &Path) -> anyhow::Result<()> {
+    cert(directory, "init --ca ca")?;
+    for role in ["server", "admin"] {
+        cert(directory, &format!("issue {role} --ca ca --role {role} --out {role}"))?;
+    }
+    Ok(())
+}
+
 /// Creates a CA in `directory`, and gives the servers of `spec` a certificate. Returns an administrator's credentials.
 pub(super) fn secure_servers(
     spec: &mut ClusterSpec,
     directory: &Path,
 ) -> anyhow::Result<Credentials> {
-    cert(directory, "init --ca ca")?;
-    for role in ["server", "admin"] {
-        cert(directory, &format!("issue {role} --ca ca --role {role} --out {role}"))?;
-    }
+    issue_certificates(directory)?;
     let server = directory.join("server").display().to_string();
     let variables = vec![(tls::DIR_VARIABLE.to_owned(), server)];
     let metas = (0..spec.metas).map(Daemon::Meta);

@@ -2,12 +2,12 @@
 
 use std::ops::Add;
 
-use super::store::Store;
 use crate::{
     compare::{
         drain::{self, Until},
         usage::{Meter, Usage},
     },
+    features::store::Store,
     fio::Job,
     machine::Probe,
 };

@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use super::{cost::Cost, store::TIDEWATER};
+use super::cost::Cost;
 use crate::{
+    features::store::TIDEWATER,
     fio::Job,
     number::{median_with_range, ratio_with_range},
     table::{

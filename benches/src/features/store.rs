@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use tidewater_launcher::{Cluster, ExportSpec};
+use tidewater_launcher::{Cluster, Daemon, ExportSpec};
 
 use crate::{compare::Ceph, features::tidewater, fio::Device, health::check_redundancy};
 
@@ -14,7 +14,14 @@ const CONTENTION_WAIT: Duration = Duration::from_secs(6);
 pub(super) enum Store<'a> {
     Tidewater(Box<Cluster>),
     Ceph(Box<Ceph>),
-    Peer { program: &'a Path, scratch: &'a Path, pids: Vec<u32> },
+    Peer(Peer<'a>),
+}
+
+/// A running store that a program manages.
+pub(super) struct Peer<'a> {
+    program: &'a Path,
+    scratch: &'a Path,
+    pids: Vec<u32>,
 }
 
 impl<'a> Store<'a> {
@@ -26,7 +33,7 @@ impl<'a> Store<'a> {
                 "warning: --peer printed no process ids for `pids`, so its costs are omitted"
             );
         }
-        Self::Peer { program, scratch, pids: pids.unwrap_or_default() }
+        Self::Peer(Peer { program, scratch, pids: pids.unwrap_or_default() })
     }
 
     /// The servers' process ids. Empty for a peer that does not report them.
@@ -34,7 +41,7 @@ impl<'a> Store<'a> {
         match self {
             Self::Tidewater(cluster) => cluster.pids(),
             Self::Ceph(ceph) => ceph.pids(),
-            Self::Peer { pids, .. } => pids.clone(),
+            Self::Peer(peer) => peer.pids.clone(),
         }
     }
 
@@ -57,7 +64,7 @@ impl<'a> Store<'a> {
         match self {
             Self::Tidewater(_) => TIDEWATER,
             Self::Ceph(_) => "Ceph",
-            Self::Peer { .. } => "peer",
+            Self::Peer(_) => "peer",
         }
     }
 
@@ -89,7 +96,7 @@ impl<'a> Store<'a> {
                 "clone" => ceph.rbd(&["clone", snapshot, words[2]]),
                 _ => ceph.rbd(&["rm", volume]),
             },
-            Self::Peer { program, .. } => call(program, words).map(drop),
+            Self::Peer(peer) => call(peer.program, words).map(drop),
         }
     }
 
@@ -100,36 +107,53 @@ impl<'a> Store<'a> {
         bytes: u64,
         work: impl FnOnce(&Device) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let device = |engine, scratch: &Path| Device {
-            engine,
-            variables: Vec::new(),
-            bytes,
-            servers: Vec::new(),
-            scratch: scratch.to_path_buf(),
-        };
         match self {
             Self::Tidewater(cluster) => {
                 let gateway = cluster.add_gateway(&[ExportSpec::exclusive(volume)])?;
-                let uri = cluster.nbd_unix_uri(gateway, volume);
-                let uri = uri.context("the socket's path is too long")?;
-                let engine = vec!["--ioengine=nbd".to_owned(), format!("--uri={uri}")];
-                let servers = cluster.pids();
-                let result = work(&Device { servers, ..device(engine, cluster.directory()) });
+                let result = work(&nbd_device(cluster, gateway, volume, bytes)?);
                 check_redundancy(cluster)?;
                 cluster.stop(gateway)?;
                 result
             }
             Self::Ceph(ceph) => work(&ceph.image(volume, bytes)),
-            Self::Peer { program, scratch, pids } => {
-                let options = call(program, &["fio", volume])?;
-                let engine = options.split_whitespace().map(str::to_owned).collect();
-                work(&Device { servers: pids.clone(), ..device(engine, scratch) })
-            }
+            Self::Peer(peer) => work(&peer.device(volume, bytes)?),
         }
     }
 }
 
-fn call(program: &Path, words: &[&str]) -> anyhow::Result<String> {
+/// The first `bytes` of a gateway's export.
+pub(super) fn nbd_device(
+    cluster: &Cluster,
+    gateway: Daemon,
+    volume: &str,
+    bytes: u64,
+) -> anyhow::Result<Device> {
+    let uri = cluster.nbd_unix_uri(gateway, volume).context("the socket's path is too long")?;
+    Ok(Device {
+        engine: vec!["--ioengine=nbd".to_owned(), format!("--uri={uri}")],
+        variables: Vec::new(),
+        bytes,
+        servers: cluster.pids(),
+        scratch: cluster.directory().to_path_buf(),
+    })
+}
+
+impl Peer<'_> {
+    /// The first `bytes` of a volume.
+    pub(super) fn device(&self, volume: &str, bytes: u64) -> anyhow::Result<Device> {
+        let options = call(self.program, &["fio", volume])?;
+        Ok(Device {
+            engine: options.split_whitespace().map(str::to_owned).collect(),
+            variables: Vec::new(),
+            bytes,
+            servers: self.pids.clone(),
+            scratch: self.scratch.to_path_buf(),
+        })
+    }
+}
+
+/// Calls a peer's program, and returns its output.
+pub(super) fn call(program: &Path, words: &[&str]) -> anyhow::Result<String> {
     let ran = Command::new(program).args(words).output().context("cannot run --peer")?;
     ensure!(ran.status.success(), "--peer {words:?}: {}", String::from_utf8_lossy(&ran.stderr));
     Ok(String::from_utf8(ran.stdout)?)
