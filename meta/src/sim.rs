@@ -164,13 +164,13 @@ impl Command {
     }
 
     /// Attaches a volume, either exclusively with takeover or shared. `request` is the client's idempotency
-    /// key.
-    pub fn attach(volume: &str, exclusive: bool, request: String) -> Self {
+    /// key. A server's host has the name of its store.
+    pub fn attach(volume: &str, exclusive: bool, request: String, host: String) -> Self {
         let mode = if exclusive { AttachMode::Exclusive } else { AttachMode::Shared };
         Self(Entry::Attach(Attach {
             volume: volume.to_owned(),
             mode,
-            holder: Holder::default(),
+            holder: Holder { host, ..Holder::default() },
             take_over: exclusive,
             take_over_own: false,
             terms: crate::state::command::Terms::default(),

@@ -157,6 +157,28 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
 }
 
 #[test]
+fn primaries_start_on_a_writers_host_and_follow_an_attach_without_any_reads() {
+    let mut cluster = start(3);
+    let volume =
+        cluster.create_volume("shop", SEGMENTS * SEGMENT, 3, rpc::Durability::Sync).unwrap().id;
+    let first = open(&cluster, "shop", "h1");
+    for segment in 0..SEGMENTS {
+        first.write_at(segment * SEGMENT, vec![segment as u8 + 1; 4096]).unwrap();
+    }
+    leads_all(&cluster, volume, 0).unwrap();
+    first.close().unwrap();
+
+    let second = open(&cluster, "shop", "h2");
+    cluster.await_condition("h2 to lead", LIMIT, |c| leads_all(c, volume, 1)).unwrap();
+    read_until(&mut cluster, &second, "the data", |_| Ok(()));
+    let decisions =
+        cluster.block_on(cluster.control().list_decisions(rpc::Empty {})).unwrap().decisions;
+    let last = decisions.iter().rfind(|decision| decision.reason == "proximity").unwrap();
+    let text = table(&cluster, &format!("explain decision {}", last.id));
+    assert!(text.contains("round trip from host h2"), "{text}");
+}
+
+#[test]
 fn volume_show_explains_distant_data_and_an_operator_moves_it_now() {
     let mut cluster = start(4);
     run(&cluster, "predict set --mode shadow --budget 1MiB").expect_code(0);

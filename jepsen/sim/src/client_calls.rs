@@ -96,7 +96,11 @@ impl World {
         let answer = match request {
             MetaRequest::Attach(attach) => {
                 let is_exclusive = attach.mode() == rpc::AttachMode::Exclusive;
-                let command = Command::attach(&attach.volume, is_exclusive, attach.request);
+                // Each exclusive client runs beside another server, so that primaries follow the take-overs.
+                let is_followed = is_exclusive && core.has_planner();
+                let host = is_followed.then(|| format!("store-{}", caller.client + 1));
+                let host = host.unwrap_or_default();
+                let command = Command::attach(&attach.volume, is_exclusive, attach.request, host);
                 return self.propose(command, Then::Attached(caller));
             }
             // A session detaches only after an unanswered attach. Drop the detach too, which leaves an unused attachment.

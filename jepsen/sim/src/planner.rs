@@ -30,13 +30,19 @@ const FAST_LIMIT: f64 = 1_000.0;
 pub struct Decisions {
     /// Decisions that handed over primaries.
     pub handovers: u64,
+    /// Those of the handovers that followed a client to its host.
+    pub follows: u64,
     /// Decisions that started a migration.
     pub copies: u64,
 }
 
 impl fmt::Display for Decisions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} handovers and {} copies by the planner", self.handovers, self.copies)
+        let Self { handovers, follows, copies } = self;
+        write!(
+            f,
+            "{handovers} handovers ({follows} to a client) and {copies} copies by the planner"
+        )
     }
 }
 
@@ -44,6 +50,7 @@ impl Decisions {
     /// Counts an accepted command if it is a decision.
     pub(crate) fn observe(&mut self, command: &Command) {
         self.handovers += u64::from(command.is_planned_handover());
+        self.follows += u64::from(command.is_handover_to_program());
         self.copies += u64::from(command.is_planned_copy());
     }
 }

@@ -53,16 +53,18 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
 fn fixed_seeds_pass_every_checker() {
     let mut coverage = Coverage::default();
     let mut handovers = 0;
+    let mut follows = 0;
     let mut copies = 0;
     for seed in 1..=8 {
         let (covered, decisions) = must_pass(seed, minutes(15));
         coverage.merge(&covered);
-        handovers += decisions.handovers;
+        handovers += decisions.handovers - decisions.follows;
+        follows += decisions.follows;
         copies += decisions.copies;
     }
     assert!(
-        handovers >= 16 && copies >= 16,
-        "the planner made {handovers} handovers, {copies} copies"
+        handovers >= 16 && follows >= 4 && copies >= 16,
+        "the planner made {handovers} handovers for load, {follows} to a client, {copies} copies"
     );
     println!("{coverage}");
     assert!(coverage.done >= 16 && coverage.rolled_back >= 16, "{coverage}");

@@ -7,21 +7,22 @@ use std::{
     time::Duration,
 };
 
-use tidewater_predict::balancer::{Arrival, is_nearer};
+use tidewater_predict::balancer::{Arrival, SAME_HOST_MICROS, is_nearer};
 use tidewater_proto::ids::{ServerId, VolumeId};
 
 use crate::state::{
     ClusterState,
     predict::Mode,
-    rows::{AttachmentRow, Holder, Topology},
+    rows::{AttachMode, AttachState, AttachmentRow, Holder, Topology},
 };
 
 /// The round-trip times in microseconds that labels imply. A measurement can only raise them, except on the same host.
-const SAME_HOST: u32 = 50;
 const SAME_RACK: u32 = 150;
 const SAME_ZONE: u32 = 300;
 const OTHER_ZONE: u32 = 1_000;
 const OTHER_REGION: u32 = 20_000;
+/// The program under which Tidewater's own commands attach. With a program's certificate, it prefixes the instance.
+const TOOL: &str = "tidewater";
 
 /// A client host.
 #[derive(Debug)]
@@ -53,7 +54,12 @@ impl Location {
 
     /// Whether the share of local reads is defined: some servers are nearer than others, or all are on this host.
     pub(crate) fn has_local_servers(&self) -> bool {
-        self.has_preference() || self.range[0] == SAME_HOST
+        self.has_preference() || self.range[0] == SAME_HOST_MICROS
+    }
+
+    /// Whether `server` runs on this host.
+    pub(crate) fn runs(&self, server: ServerId) -> bool {
+        self.distances.get(&server) == Some(&SAME_HOST_MICROS)
     }
 
     /// Whether no other server is nearer than `server`.
@@ -74,6 +80,8 @@ pub(crate) struct Reader {
     pub(crate) changed_ms: u64,
     /// Whether the planner brings the volume near to these hosts.
     pub(crate) is_followed: bool,
+    /// Whether the program holds the exclusive lock of this very volume. See [`lock_host`].
+    pub(crate) holds_lock: bool,
     /// The volume that the program has attached: this one, or the only clone through which this one is read.
     attached: VolumeId,
 }
@@ -146,7 +154,8 @@ impl Readers {
     /// The readers after the changes in `state`.
     pub(crate) fn updated(&self, state: &ClusterState, seen: &Observations<'_>) -> Self {
         let mut attachments = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
-        for row in state.attachments.values().filter(|row| !row.is_probe() && !row.is_incoming()) {
+        let rows = state.attachments.values();
+        for row in rows.filter(|row| !row.is_probe() && !row.is_incoming() && !is_job_writer(row)) {
             // A clone's reader also reads its ancestors.
             let ancestors = state.snapshots.ancestors(row.volume).map(|key| key.volume);
             for volume in ancestors.chain([row.volume]) {
@@ -197,10 +206,29 @@ impl Readers {
             };
             let is_followed =
                 plans && [volume, attached].iter().all(|&id| !state.standing(id).stays);
-            Some((volume, Reader { location, next, since_ms, changed_ms, is_followed, attached }))
+            let holds_lock = lock_host(state, volume).is_some();
+            let reader =
+                Reader { location, next, since_ms, changed_ms, is_followed, holds_lock, attached };
+            Some((volume, reader))
         };
         Self { volumes: attachments.into_iter().filter_map(reader).collect(), inputs: None }
     }
+}
+
+/// The host of the program that holds the volume's exclusive lock. `None` until the attach has finished, and while a job
+/// such as an import or a restore writes to the volume.
+pub(crate) fn lock_host(state: &ClusterState, volume: VolumeId) -> Option<String> {
+    let row = state.lock_holder(volume).filter(|row| row.state == AttachState::Ready)?;
+    let has_job = state.jobs.rows.contains(&volume) || state.jobs.live.contains(&volume);
+    (!has_job && !is_job_writer(row)).then(|| host_of(&row.holder))
+}
+
+/// Whether a job writes through this attachment, which then does not show where the program runs. The names identify the
+/// job, because most jobs attach before they are recorded.
+fn is_job_writer(row: &AttachmentRow) -> bool {
+    let (program, instance) = row.holder.own_names();
+    let is_tool = program == TOOL || instance.split_once(':').is_some_and(|(tool, _)| tool == TOOL);
+    is_tool && row.mode != AttachMode::ReadOnly
 }
 
 fn host_of(holder: &Holder) -> String {
@@ -211,7 +239,7 @@ fn host_of(holder: &Holder) -> String {
 }
 
 /// Whether two names are equal, or one is the other without its domain.
-fn is_same_host(a: &str, b: &str) -> bool {
+pub(crate) fn is_same_host(a: &str, b: &str) -> bool {
     let begins = |long: &str, short| {
         long.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case(short))
     };
@@ -292,7 +320,8 @@ impl<'a> Locator<'a> {
             }
             let distances = servers().map(|(row, least)| {
                 let distance = micros(&row.id).unwrap_or(longest[&least]).max(least);
-                (row.id, if is_same_host(&row.topology.host, host) { SAME_HOST } else { distance })
+                let is_own = is_same_host(&row.topology.host, host);
+                (row.id, if is_own { SAME_HOST_MICROS } else { distance })
             });
             let distances: BTreeMap<_, _> = distances.collect();
             let range = [distances.values().min(), distances.values().max()]

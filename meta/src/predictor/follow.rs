@@ -12,7 +12,10 @@ use tidewater_predict::{
     balancer::{self, Arrival, Freedom, Proposal, RoundLimits, SUSTAIN, Timeline, is_nearer},
     planner::{Hold, Obstacle},
 };
-use tidewater_proto::ids::{ServerId, VolumeId};
+use tidewater_proto::{
+    ids::{ServerId, VolumeId},
+    record::SegmentRecord,
+};
 
 use super::{
     decide::{self, Occasion},
@@ -39,13 +42,16 @@ use crate::{
 /// multiplies that time by this factor.
 const STAY_FACTOR: u64 = 4;
 const RELOCATIONS_MAX: u32 = 4;
+/// For this long after an attach, an announcement or a move of the lock, the fast loop follows a volume every second,
+/// and also while it is idle. The program needs a moment to start its I/O, and its segments to accept the new lock.
+pub(super) const PURSUIT_MS: u64 = 10_000;
 
 /// The part of a decision's evidence that concerns distance.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Proximity {
     pub(crate) host: String,
     pub(crate) arrival: Arrival,
-    /// The mean round-trip time of the affected reads before and after, in seconds.
+    /// The mean round-trip time of the affected requests before and after, in seconds.
     pub(crate) distances: [f64; 2],
 }
 
@@ -105,6 +111,7 @@ pub(super) fn plan(
                     distances: input.distances(at),
                     other: other.map(|other| input.distances(other)),
                     is_settled: is_settled(state, id, reader, (arrival, at), wall_ms),
+                    holds_lock: reader.holds_lock,
                     relieved: relieved.clone(),
                 });
             }
@@ -134,6 +141,14 @@ fn hold(input: &Input, index: usize, reader: &Reader) -> Option<Hold> {
         Freedom::Vetoed if is_far => Some(Hold::Cooldown),
         _ => None,
     }
+}
+
+/// Whether the lock's host has a member of the segment, but not its primary.
+pub(super) fn awaits_handover(reader: &Reader, record: &SegmentRecord) -> bool {
+    let host = &reader.location;
+    reader.holds_lock
+        && !host.runs(record.primary_member().server)
+        && record.members.iter().any(|member| host.runs(member.server))
 }
 
 /// The limits for moves towards readers. Half of the handover burst, and a part of the other limits, is reserved for
@@ -221,33 +236,40 @@ pub(super) struct Present<'a> {
 }
 
 impl Present<'_> {
-    /// Hands over the segments that are being read from afar, and starts the copies for announced moves. Does nothing
-    /// unless one of the affected readers has changed since the Unix time `since_ms`.
+    /// Hands over the segments that are being used from afar or have just been attached, and starts the copies for
+    /// announced moves. Does nothing unless one of the affected readers has changed since the Unix time `since_ms`.
     pub(super) fn commands(&self, sources: &Sources<'_>, since_ms: u64) -> Vec<Op> {
-        let (policy, frame_ms, step_ms) = {
+        let (policy, frame_ms, step_ms, far) = {
             let state = &sources.live.read().state;
             let settings = state.predict_settings();
+            if !decide::is_possible(state) || settings.mode == Mode::Off {
+                return Vec::new();
+            }
             let is_open = openness(state, sources.wall_ms);
-            let mut readers = sources.overview.forecasts.readers.followed();
+            let readers = sources.overview.forecasts.readers.followed();
             // The planner's input covers all active segments, so it is built only if a move is possible.
-            let has_reason = |(id, reader): (_, &Reader)| {
+            let has_reason = |&(id, reader): &(_, &Reader)| {
+                // After that time, idle segments are left to the planning loop, which visits all segments anyway.
+                let is_new = elapsed_ms(reader.changed_ms, sources.wall_ms) < PURSUIT_MS;
                 reader.changed_ms >= since_ms
                     && is_open(id)
-                    && self.is_read_from_afar(state, id, reader)
+                    && (self.is_used_from_afar(state, id, reader)
+                        || is_new && state.segments_of(id, 0).any(|r| awaits_handover(reader, r)))
             };
-            if !decide::is_possible(state) || settings.mode == Mode::Off || !readers.any(has_reason)
-            {
+            let far: Vec<_> = readers.filter(has_reason).map(|(id, _)| id).collect();
+            if far.is_empty() {
                 return Vec::new();
             }
             (
                 decide::policy(state, sources.wall_ms),
                 state.telemetry_interval_ms(),
                 settings.interval_ms,
+                far,
             )
         };
         // The loads are constant, so one input serves both timelines. They differ only in how soon a move must repay its cost.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
-        let mut input = self.input(sources, &brief, None);
+        let mut input = self.input(sources, &brief, &far);
         let handovers = RoundLimits { migrations: 0, ..policy };
         let plan_all = |input: &Input| {
             let mut found =
@@ -283,7 +305,7 @@ impl Present<'_> {
         };
         // A requested move need not repay its cost within a time limit, so the length of a step does not matter.
         let timeline = Timeline::reactive(1.0);
-        let mut input = self.input(sources, &timeline, Some(id));
+        let mut input = self.input(sources, &timeline, &[id]);
         let volume = input.volumes.binary_search(&id).map_err(|_| Obstacle::Fixed)?;
         input.cluster.volumes[volume].freedom = Freedom::Free;
         let reader = balancer::Reader {
@@ -292,6 +314,7 @@ impl Present<'_> {
             distances: input.distances(&reader.location),
             other: reader.next.as_ref().map(|(_, at)| input.distances(at)),
             is_settled: true,
+            holds_lock: reader.holds_lock,
             relieved: BTreeSet::new(),
         };
         let moves = balancer::follow_now(&input.cluster, &timeline, &policy, &reader)?;
@@ -302,24 +325,24 @@ impl Present<'_> {
         Ok(targets.collect())
     }
 
-    /// The planner's view of the volumes with present or forecast load, and of an `extra` one.
-    fn input(&self, sources: &Sources<'_>, timeline: &Timeline, extra: Option<VolumeId>) -> Input {
+    /// The planner's view of the volumes with present or forecast load, and of the `extra` ones.
+    fn input(&self, sources: &Sources<'_>, timeline: &Timeline, extra: &[VolumeId]) -> Input {
         let active = self.frames.iter().flat_map(|frame| frame.volumes.keys());
         let ids: BTreeSet<_> =
-            active.chain(self.forecast.volumes.keys()).copied().chain(extra).collect();
+            active.chain(self.forecast.volumes.keys()).chain(extra).copied().collect();
         Input::build(sources, &self.gauges.servers, ids.into_iter().collect(), |id| {
             Some(self.activity(id, timeline))
         })
     }
 
-    /// Whether a segment that is being read has a nearer member, or no local one for an announced host.
-    fn is_read_from_afar(&self, state: &ClusterState, id: VolumeId, reader: &Reader) -> bool {
-        let read = self
+    /// Whether a segment that is in use has a nearer member, or no local one for an announced host.
+    fn is_used_from_afar(&self, state: &ClusterState, id: VolumeId, reader: &Reader) -> bool {
+        let used = self
             .frames
             .iter()
             .flat_map(|frame| segments_of(frame, id))
-            .filter(|(_, rates)| rates.reads > 0.0);
-        read.filter_map(|(segment, _)| state.segment(segment)).any(|record| {
+            .filter(|(_, rates)| rates.reads > 0.0 || reader.holds_lock && rates.writes > 0.0);
+        used.filter_map(|(segment, _)| state.segment(segment)).any(|record| {
             let at = &reader.location;
             let mut servers = record.members.iter().map(|member| member.server);
             match &reader.next {

@@ -15,11 +15,12 @@ use tidewater_predict::{
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     numeric::Backoff,
+    record::{Member, SegmentRecord},
 };
 
 use super::gauges::Gauge;
 use crate::{
-    fleet::{Liveness, Millis},
+    fleet::{Liveness, Millis, Statuses},
     health::{load_map::VolumePeak, readers::Location},
     raft::live::Live,
     schedule::{Overview, migration::request::usable_bytes, placement::Needs, roster},
@@ -92,6 +93,7 @@ impl Input {
             Builder {
                 sources,
                 input: servers(state, sources, gauges),
+                statuses: Statuses::of_all(state, &sources.overview.detector, sources.now),
                 last_moves: state.last_moves(),
                 pending: pending
                     .filter(|d| d.reason != Reason::Proximity)
@@ -208,6 +210,7 @@ fn cooling_down(state: &ClusterState, wall_ms: u64) -> BTreeSet<SegmentId> {
 struct Builder<'a> {
     sources: &'a Sources<'a>,
     input: Input,
+    statuses: Statuses,
     last_moves: BTreeMap<VolumeId, u64>,
     pending: BTreeSet<VolumeId>,
     cooling_down: BTreeSet<SegmentId>,
@@ -268,10 +271,30 @@ impl Builder<'_> {
         }
     }
 
+    /// Whether any member could take over as the primary without stalling writes. A new primary must activate with
+    /// every member, and the record of an idle segment may still list one that has failed.
+    fn may_any_member_lead(&self, record: &SegmentRecord) -> bool {
+        let picture = self.sources.overview.detector.paths.picture();
+        let responds = |member: &Member| {
+            let status = &self.statuses[member.server];
+            matches!(status.liveness, Liveness::Alive | Liveness::Suspect)
+                && !status.reach.is_unprobed
+                && !status.disks.is_sick
+                && !status.disks.paused.contains_key(&member.replica)
+        };
+        let reaches_all =
+            |member: &Member| record.members.iter().all(|m| picture.works(member.server, m.server));
+        record.members.iter().all(responds)
+            && (picture.is_clear() || record.members.iter().all(reaches_all))
+    }
+
     /// The volume's segments without their load, or `None` if one is on a server that has just registered.
     fn segments(&self, state: &ClusterState, row: &VolumeRow) -> Option<Vec<Segment>> {
         let migration = state.migrations.running.get(&row.id);
         let is_advancing = migration.is_some_and(|migration| migration.phase != Phase::RollingBack);
+        // A change of primary could fail a snapshot's cut, or give a client a server that it cannot reach.
+        let is_held = state.snapshots.cut_of(row.id).is_some()
+            || self.sources.overview.detector.clients.links().pins(row.id);
         let mut segments = Vec::with_capacity(state.index.placed(row.id) as usize);
         for record in state.segments_of(row.id, 0) {
             let index = record.segment.index;
@@ -288,7 +311,8 @@ impl Builder<'_> {
                 bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
                 fixed: intent.is_some()
                     || !is_settled(record)
-                    || self.sources.overview.detector.clients.links().pins(row.id)
+                    || !self.may_any_member_lead(record)
+                    || is_held
                     || self.cooling_down.contains(&record.segment),
                 ..Segment::default()
             });

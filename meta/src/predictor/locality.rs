@@ -7,7 +7,10 @@ use tidewater_predict::{
 };
 use tidewater_proto::{ids::VolumeId, record::SegmentRecord};
 
-use super::{follow::required_stay_ms, usage::segments_of};
+use super::{
+    follow::{awaits_handover, required_stay_ms},
+    usage::segments_of,
+};
 use crate::{
     health::readers::{Location, Reader},
     state::{
@@ -72,14 +75,16 @@ impl Situation<'_> {
         if let Some(reason) = self.prohibition() {
             return Progress::Held(reason);
         }
-        if !is_noticeable(far_reads, all_reads) {
+        let is_claimed = state.segments_of(volume, 0).any(|record| awaits_handover(reader, record));
+        if !is_claimed && !is_noticeable(far_reads, all_reads) {
             return Progress::Held("too few reads go to distant servers to justify a move");
         }
         let reads_with_nearer_member = self.reads(|record| {
             let present = host.distance(record.primary_member().server);
             record.members.iter().any(|member| is_nearer(host.distance(member.server), present))
         });
-        if is_noticeable(reads_with_nearer_member, all_reads) && !state.is_vetoed(volume, wall_ms) {
+        let has_nearer_member = is_claimed || is_noticeable(reads_with_nearer_member, all_reads);
+        if has_nearer_member && !state.is_vetoed(volume, wall_ms) {
             return Progress::Waiting {
                 reason: "a nearer replica takes over once its server has headroom and any cooldown has ended",
                 earliest_ms: wall_ms + state.telemetry_interval_ms(),

@@ -25,7 +25,7 @@
 //! | `schedule` | the forecast troughs of each server |
 //! | `curves` | each server's forecast over time, for the console |
 //! | `round` | one step of the planning loop |
-//! | `follow` | moves towards the host that reads a volume |
+//! | `follow` | moves towards the host that uses a volume |
 //! | `locality` | why a volume has not followed that host, and when it can |
 //! | `assumed` | the inputs of a decision that were not measured |
 //! | `input`, `decide` | the planner's input, policy and commands |

@@ -48,15 +48,20 @@ pub(super) fn waiting_if_undone(
     readers: &Readers,
     decision: &Recommendation,
 ) -> f64 {
-    let Some(Reader { location, .. }) = readers.get(decision.volume) else { return 0.0 };
+    let Some(Reader { location, holds_lock, .. }) = readers.get(decision.volume) else {
+        return 0.0;
+    };
     // Without a copy, a handover would still have reached the nearest of the former members.
     let serving = if decision.is_handover() { 1 } else { usize::MAX };
+    let counts_writes = *holds_lock && decision.is_handover();
     let waiting = |done: &SegmentMove| {
         let segment = SegmentId { volume: decision.volume, index: done.index };
         let before =
             done.source.iter().take(serving).map(|&server| location.distance(server)).min()?;
         let after = location.distance(state.segment(segment)?.primary_member().server);
-        Some(frame.segments.get(&segment)?.reads * (f64::from(before) - f64::from(after)) / 1e6)
+        let rates = frame.segments.get(&segment)?;
+        let requests = if counts_writes { rates.iops() } else { rates.reads };
+        Some(requests * (f64::from(before) - f64::from(after)) / 1e6)
     };
     decision.moves.iter().filter_map(waiting).sum()
 }

@@ -36,8 +36,11 @@ pub(super) fn why(account: &Account<'_>) -> String {
         format!("This volume is quiet, and makes room for volume {name:?} to leave that server.")
     } else if gain > 0.0 {
         format!("The move was expected to avoid {} of {}.", gain_text(gain), cost(account))
-    } else if account.evidence.proximity.is_some() {
-        "No gain was expected before the program arrives there.".to_owned()
+    } else if let Some(proximity) = &account.evidence.proximity {
+        match proximity.arrival {
+            Arrival::Holder => "The segments were idle, so no gain was expected yet.".to_owned(),
+            _ => "No gain was expected before the program arrives there.".to_owned(),
+        }
     } else {
         "The move lowers the overload over the whole period, so no gain was expected for one peak."
             .to_owned()
@@ -54,7 +57,7 @@ fn distance(account: &Account<'_>, proximity: &Proximity) -> String {
     let role = match proximity.arrival {
         Arrival::Announced => "to which the program is moving",
         Arrival::Standby => "which runs the program's standby",
-        _ => "which reads the volume",
+        _ => "which uses the volume",
     };
     let assumed = account.evidence.assumed.as_ref().map_or([false; 2], |a| a.round_trips);
     let [before, after] = [0, 1]

@@ -10,6 +10,7 @@ pub(crate) mod connected;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod jobs;
+mod local_primary;
 pub(crate) mod migration;
 mod overview;
 mod partition;

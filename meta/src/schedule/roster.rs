@@ -19,7 +19,7 @@ use crate::{
         Overview,
         connected::Connected,
         erasure::status::awaits_rebuild,
-        partition,
+        local_primary, partition,
         placement::{self, Candidate, Needs, NoPlacement},
         repair::write_room,
         steering::steer,
@@ -318,7 +318,8 @@ pub(crate) fn judge(
     partition::judge(record, silent, hears, are_dead)
 }
 
-/// Like [`place`], but a new segment follows its volume's last migration if that destination can take it.
+/// Like [`place`], but a new segment follows its volume's last migration if that destination can take it, and its
+/// primary starts on the program's host if it can.
 pub(crate) fn place_for(
     state: &ClusterState,
     overview: &Overview,
@@ -337,11 +338,12 @@ pub(crate) fn place_for(
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
     let preferred = at_home.or_else(|| place_despite_drain(state, overview, now, volume.replicas));
-    preferred
-        .filter(|servers| {
-            Connected { state, detector: &overview.detector, volume: volume.id }.accepts(servers)
-        })
-        .map_or_else(|| place(state, overview, now, segment, volume.replicas, full, by_load), Ok)
+    let connected = Connected { state, detector: &overview.detector, volume: volume.id };
+    let servers = match preferred.filter(|servers| connected.accepts(servers)) {
+        Some(servers) => servers,
+        None => place(state, overview, now, segment, volume.replicas, full, by_load)?,
+    };
+    Ok(local_primary::reordered(state, overview, now, segment, &servers).unwrap_or(servers))
 }
 
 /// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy

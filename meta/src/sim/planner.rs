@@ -1,9 +1,12 @@
 //! The load planner for simulators, which supply the load that telemetry would report.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::{Command, Entry, Millis, SimMeta};
 use crate::{
+    health::readers::Observations,
     predictor::{inline::InlinePredictor, input::Sources},
     raft::live::{Live, View},
     state::{
@@ -38,6 +41,12 @@ impl Command {
         matches!(self.0, Entry::Predict(Op::HandOver { .. }))
     }
 
+    /// Whether the command is a planner decision that hands primaries to the host of their program.
+    pub fn is_handover_to_program(&self) -> bool {
+        matches!(&self.0, Entry::Predict(Op::HandOver { recommendation })
+            if recommendation.reason == migration::Reason::Proximity)
+    }
+
     /// Whether the command is a planner decision that starts a migration.
     pub fn is_planned_copy(&self) -> bool {
         matches!(self.0, Entry::Predict(Op::Decide { .. }))
@@ -45,6 +54,11 @@ impl Command {
 }
 
 impl SimMeta {
+    /// Whether [`Command::enable_planner`] has been applied.
+    pub fn has_planner(&self) -> bool {
+        self.state.predict.settings.values().any(|choices| choices.mode.is_some())
+    }
+
     /// Gives the planner one interval of telemetry, and returns the commands that it proposes.
     ///
     /// `load` has each segment's reads and writes per second. `iops_limits` has the device limit of each server that
@@ -56,6 +70,10 @@ impl SimMeta {
         now: Millis,
     ) -> Vec<Command> {
         let frame = self.frame(load, iops_limits, now);
+        let round_trips = &|_: &str| BTreeMap::new();
+        let seen = Observations { wall_ms: now, round_trips, standbys: BTreeMap::new() };
+        let readers = &mut self.overview.forecasts.readers;
+        *readers = Arc::new(readers.updated(&self.state, &seen));
         let step_ms = self.state.predict_settings().interval_ms;
         // The predictor survives a leader change, as followers run it too.
         let predictor = self.predictor.get_or_insert_with(|| InlinePredictor::new(step_ms).into());

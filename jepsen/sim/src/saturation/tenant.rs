@@ -223,7 +223,7 @@ impl Tenant {
         let meta = &mut cluster.meta;
         Ok(match request {
             MetaRequest::Attach(attach) => {
-                let command = Command::attach(&attach.volume, false, attach.request);
+                let command = Command::attach(&attach.volume, false, attach.request, String::new());
                 let Ok(Done::Session(session)) = meta.apply(now / MS, &command) else {
                     return Err(format!("cannot attach {}", attach.volume));
                 };

@@ -111,7 +111,7 @@ pub struct Segment {
     pub reads: f32,
     /// The segment's share of the volume's writes, from 0 to 1.
     pub writes: f32,
-    /// The segment is migrating, under repair or was handed over moments ago, and must stay as it is.
+    /// The segment must stay as it is, for example because it is migrating, is degraded or was handed over moments ago.
     pub fixed: bool,
 }
 

@@ -14,7 +14,7 @@
 //! | `handover`, `copy`, `room` | the actions, cheapest first |
 //! | `destination` | the choice of a server for a replica |
 //! | `merit` | the rank of a server, and why another one lost |
-//! | `proximity` | moves towards the host that reads a volume |
+//! | `proximity` | moves towards the host that uses a volume |
 //! | `troughs` | the steps in which a server is quiet |
 //! | `propose` | proposals and their explanations |
 
@@ -44,7 +44,8 @@ pub use input::{
 pub use output::{BalancingPlan, Move, Outlook, Proposal};
 use overload::{Basis, Overload};
 pub use proximity::{
-    Approach, Arrival, Followed, Reader, follow, follow_now, is_nearer, is_noticeable,
+    Approach, Arrival, Followed, Reader, SAME_HOST_MICROS, follow, follow_now, is_nearer,
+    is_noticeable,
 };
 pub use table::overload_cost;
 use table::{Table, Weights};

@@ -71,8 +71,12 @@ fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
             *sum = [sum[0] + shares[0], sum[1] + shares[1]];
             *amount += shares[0] + shares[1];
         }
-        // An idle replica counts a little, so that its servers are named too.
+        // An idle replica or primary counts a little, so that its servers are named too.
+        let is_handover = to.iter().all(|server| from.contains(server));
         for (own, other, sign) in [(from, to, -1.0), (to, from, 1.0)] {
+            if is_handover {
+                moved.entry(own[0] as usize).or_default().1 += sign * 1e-6;
+            }
             for &server in own.iter().filter(|server| !other.contains(server)) {
                 moved.entry(server as usize).or_default().1 += sign * 1e-6;
                 bytes += if sign > 0.0 { segment.bytes.max(1) } else { 0 };

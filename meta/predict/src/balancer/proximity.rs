@@ -1,4 +1,4 @@
-//! Brings the segments that a program reads near to its host, by handovers and, where they pay, by copies.
+//! Brings the segments that a program uses near to its host, by handovers and, where they pay, by copies.
 //!
 //! A server takes such load only while its overload cost stays zero. Relief starts from twice that load, so neither
 //! reverses the other.
@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use super::{
-    Cluster, Freedom, Members, Move, Proposal, RoundLimits, Timeline,
+    Cluster, Freedom, Members, Move, Proposal, RoundLimits, Segment, Timeline,
     copy::{FAILURES_MAX, MANY_REPLICAS, restriction},
     defaults,
     destination::{ALTERNATIVES_MAX, Purpose, obstacle},
@@ -18,20 +18,27 @@ use super::{
 };
 use crate::planner::{CandidateVerdict, Destination, Hold, Obstacle, Reason};
 
-/// A volume's moves must bring this many reads per second nearer, and this share of its reads.
-const READS_MIN: f32 = 1.0;
+/// The round-trip time that stands for a server on the program's own host. Every other server is farther.
+pub const SAME_HOST_MICROS: u32 = 50;
+/// A volume's moves must bring this many requests per second nearer, and this share of its requests.
+const REQUESTS_MIN: f32 = 1.0;
 const SHARE_MIN: f32 = 0.05;
-/// A segment with fewer reads per second is idle.
-const BUSY_READS: f32 = 0.01;
+/// A segment with fewer requests per second is idle.
+const BUSY_REQUESTS: f32 = 0.01;
+/// Idle segments are handed over only while a round has fewer handovers than this, and than half of its limit. The rest
+/// of the limit is left for busy segments.
+const IDLE_HANDOVERS_MAX: usize = 64;
+/// The least weight of a segment in a mean distance, so that idle segments have a mean too.
+const WEIGHT_MIN: f64 = 1e-9;
 
 /// Whether a round trip of `micros` is clearly shorter than one of `other`. The margin absorbs errors of measurement.
 pub fn is_nearer(micros: u32, other: u32) -> bool {
     micros.max(1) <= other / 2
 }
 
-/// Whether it is worth bringing `reads` per second nearer, of a volume that has `all_reads`.
-pub fn is_noticeable(reads: f32, all_reads: f32) -> bool {
-    reads >= READS_MIN.max(SHARE_MIN * all_reads)
+/// Whether it is worth bringing `requests` per second nearer, of a volume that has `all_requests`.
+pub fn is_noticeable(requests: f32, all_requests: f32) -> bool {
+    requests >= REQUESTS_MIN.max(SHARE_MIN * all_requests)
 }
 
 /// The relation between a program and a host.
@@ -60,6 +67,9 @@ pub struct Reader {
     pub other: Option<Arc<[u32]>>,
     /// Whether the program is expected to stay for long enough to justify a copy.
     pub is_settled: bool,
+    /// Whether the program holds the volume's exclusive lock. Its writes then count for handovers, and a member on its
+    /// own host also takes over idle segments.
+    pub holds_lock: bool,
     /// Pairs of segment index and server. The server was recently relieved of the segment, and does not get it back.
     pub relieved: BTreeSet<(u32, u32)>,
 }
@@ -71,7 +81,7 @@ pub struct Approach {
     pub proposal: Proposal,
     /// The reader's index.
     pub reader: usize,
-    /// The mean round-trip time of the affected reads before and after, in seconds.
+    /// The mean round-trip time of the affected requests before and after, in seconds.
     pub distances: [f64; 2],
 }
 
@@ -182,6 +192,11 @@ impl Reader {
     fn nearest(&self, members: &[u32]) -> u32 {
         members.iter().map(|&server| self.distance(server)).min().unwrap_or(0)
     }
+
+    /// Whether `server` should be the primary of each of its segments, whatever their load.
+    fn claims(&self, server: u32) -> bool {
+        self.holds_lock && self.distance(server) <= SAME_HOST_MICROS
+    }
 }
 
 struct Round<'a> {
@@ -226,14 +241,24 @@ impl<'a> Round<'a> {
         unavailable.map_or(Obstacle::Fixed, |s| named((s, CandidateVerdict::Unavailable)))
     }
 
-    /// The volume's mean forecast reads per second, or its present ones if there is no forecast.
-    fn reads(&self, volume: usize) -> f32 {
+    /// The volume's mean forecast reads and writes per second, or its present ones if there is no forecast.
+    fn rates(&self, volume: usize) -> [f32; 2] {
         let timeline = self.draft.timeline();
-        let [reads, _] = self.draft.table.rates(volume);
-        match timeline.period() {
-            Some(_) => crate::mean(reads[1..=timeline.near].iter().copied()),
-            None => reads[0],
-        }
+        self.draft.table.rates(volume).map(|rates| match timeline.period() {
+            Some(_) => crate::mean(rates[1..=timeline.near].iter().copied()),
+            None => rates[0],
+        })
+    }
+
+    /// The rates that can justify a handover.
+    fn handover_rates(&self, reader: &Reader) -> [f32; 2] {
+        let [reads, writes] = self.rates(reader.volume);
+        [reads, if reader.holds_lock { writes } else { 0.0 }]
+    }
+
+    /// The rates that can justify a copy. Writes do not, because they would still wait for the distant members.
+    fn copy_rates(&self, volume: usize) -> [f32; 2] {
+        [self.rates(volume)[0], 0.0]
     }
 
     /// The time over which a move must pay, in seconds.
@@ -241,16 +266,23 @@ impl<'a> Round<'a> {
         self.draft.timeline().near as f64 * self.draft.timeline().step_seconds
     }
 
-    /// The volume's open segments with their reads per second, busiest first.
+    /// The volume's open segments with their parts of `rates`, busiest first.
+    fn ranked(&self, volume: usize, rates: [f32; 2]) -> Vec<(f32, Key)> {
+        let segments = self.draft.cluster().volumes[volume].segments.iter().enumerate();
+        let rated = segments.map(|(i, segment)| (requests(segment, rates), Key::new(volume, i)));
+        let mut open: Vec<_> = rated.filter(|&(_, key)| self.draft.is_open(key)).collect();
+        open.sort_by(|a, b| b.0.total_cmp(&a.0));
+        open
+    }
+
+    fn is_busy(&self, requests: f32) -> bool {
+        self.is_requested || requests >= BUSY_REQUESTS
+    }
+
+    /// The volume's open segments that are being read, with their reads per second, busiest first.
     fn busy(&self, volume: usize) -> Vec<(f32, Key)> {
-        let reads = self.reads(volume);
-        let segments = &self.draft.cluster().volumes[volume].segments;
-        let rated =
-            segments.iter().enumerate().map(|(i, s)| (reads * s.reads, Key::new(volume, i)));
-        let least = if self.is_requested { 0.0 } else { BUSY_READS };
-        let mut busy: Vec<_> =
-            rated.filter(|&(reads, key)| reads >= least && self.draft.is_open(key)).collect();
-        busy.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let mut busy = self.ranked(volume, self.copy_rates(volume));
+        busy.retain(|&(reads, _)| self.is_busy(reads));
         busy
     }
 
@@ -261,7 +293,9 @@ impl<'a> Round<'a> {
         let old = &servers[segment.members[0] as usize];
         let new = &servers[to[0] as usize];
         let saved = reader.distance(segment.members[0]).saturating_sub(reader.distance(to[0]));
-        let mut gained = transfers(segment, &segment.members, to).filter(|t| t.0 == to[0] as usize);
+        // A handover moves no write load, so it may add nothing. The server still needs its reserve.
+        let gained = transfers(segment, &segment.members, to).find(|t| t.0 == to[0] as usize);
+        let gained = gained.map_or([0.0; 2], |(_, shares)| shares);
         if !new.accepting {
             Some(CandidateVerdict::Unavailable)
         } else if self.involved.contains(&(to[0] as usize)) {
@@ -270,9 +304,7 @@ impl<'a> Round<'a> {
             Some(CandidateVerdict::Slower)
         } else if reader.relieved.contains(&(segment.index, to[0])) {
             Some(CandidateVerdict::Relieved)
-        } else if gained
-            .any(|(server, shares)| !self.draft.table.absorbs(server, key.volume(), shares))
-        {
+        } else if !self.draft.table.absorbs(to[0] as usize, key.volume(), gained) {
             Some(CandidateVerdict::NoReserve)
         } else {
             None
@@ -284,16 +316,24 @@ impl<'a> Round<'a> {
             return;
         }
         let first = self.draft.journal.len();
+        let rates = self.handover_rates(reader);
+        let idle_limit = IDLE_HANDOVERS_MAX.min(self.draft.policy.handovers / 2);
         let mut moved = 0.0;
-        for (reads, key) in self.busy(reader.volume) {
+        let mut is_claimed = false;
+        for (requests, key) in self.ranked(reader.volume, rates) {
             if self.draft.handovers >= self.draft.policy.handovers {
                 // Later rounds continue with the rest.
                 return;
             }
+            let is_busy = self.is_busy(requests);
+            if !is_busy && (!reader.holds_lock || self.draft.handovers >= idle_limit) {
+                break;
+            }
             let members = self.draft.members(key);
             let assess = |position: usize| {
                 let to = led_by(members, position);
-                let is_near = is_nearer(reader.distance(to[0]), reader.distance(members[0]));
+                let is_near = is_nearer(reader.distance(to[0]), reader.distance(members[0]))
+                    && (is_busy || reader.claims(to[0]));
                 (
                     to,
                     if is_near {
@@ -309,7 +349,8 @@ impl<'a> Round<'a> {
                 Some(&(to, None)) => {
                     let verdicts = offers.iter().map(|(to, objection)| (to[0], *objection));
                     self.apply(reader, key, to, CandidateVerdict::Primary, verdicts.collect());
-                    moved += reads;
+                    moved += requests;
+                    is_claimed |= reader.claims(to[0]);
                 }
                 Some((_, Some(CandidateVerdict::Farther))) | None => {}
                 Some(&(to, Some(verdict))) => {
@@ -317,13 +358,13 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        if !self.is_noticeable(reader, moved) {
+        if !is_claimed && !self.is_noticeable(moved, rates) {
             self.draft.undo(first);
         }
     }
 
-    fn is_noticeable(&self, reader: &Reader, reads: f32) -> bool {
-        self.is_requested || is_noticeable(reads, self.reads(reader.volume))
+    fn is_noticeable(&self, requests: f32, [reads, writes]: [f32; 2]) -> bool {
+        self.is_requested || is_noticeable(requests, reads + writes)
     }
 
     fn copy(&mut self, reader: &Reader) {
@@ -358,7 +399,9 @@ impl<'a> Round<'a> {
             }
         }
         // A move with a negligible gain would only put the volume into cooldown.
-        if !self.is_noticeable(reader, moved) && self.draft.journal.len() - first < MANY_REPLICAS {
+        if !self.is_noticeable(moved, self.copy_rates(volume))
+            && self.draft.journal.len() - first < MANY_REPLICAS
+        {
             self.draft.hold(volume, Hold::NoPayback);
             self.draft.undo(first);
         }
@@ -485,26 +528,38 @@ impl<'a> Round<'a> {
     /// Adds the distances to a proposal, and the waiting that it is expected to save.
     fn approach(&self, mut proposal: Proposal, index: usize, reader: &Reader) -> Approach {
         let segments = &self.draft.cluster().volumes[proposal.volume].segments;
+        let is_copy = proposal.bytes > 0;
+        let rates =
+            if is_copy { self.copy_rates(reader.volume) } else { self.handover_rates(reader) };
         let mut sums = [0.0; 2];
-        let mut share = 0.0;
+        let mut weights = 0.0;
+        let mut moved = 0.0;
         for planned in &proposal.moves {
             let segment = &segments[planned.segment];
+            let requests = f64::from(requests(segment, rates));
+            let weight = requests.max(WEIGHT_MIN);
             // A handover could already use the nearest member, so a copy's gain is measured against that member.
-            let serving = if proposal.bytes > 0 { segment.members.len() } else { 1 };
+            let serving = if is_copy { segment.members.len() } else { 1 };
             for (sum, members) in sums.iter_mut().zip([segment.members, planned.target]) {
-                *sum +=
-                    f64::from(segment.reads) * f64::from(reader.nearest(&members[..serving])) / 1e6;
+                *sum += weight * f64::from(reader.nearest(&members[..serving])) / 1e6;
             }
-            share += f64::from(segment.reads);
+            weights += weight;
+            moved += requests;
         }
-        let saved = (sums[0] - sums[1]) * f64::from(self.reads(proposal.volume)) * self.horizon();
+        let distances = sums.map(|sum| sum / weights);
+        let saved = (distances[0] - distances[1]) * moved * self.horizon();
         let explanation = &mut proposal.explanation;
         // Promise no gain for a standby, which may never be needed.
         explanation.promised_gain_seconds =
             if reader.arrival == Arrival::Standby { 0.0 } else { saved };
         explanation.destinations_omitted = 0;
-        Approach { proposal, reader: index, distances: sums.map(|sum| sum / share) }
+        Approach { proposal, reader: index, distances }
     }
+}
+
+/// The segment's part of its volume's reads and writes per second.
+fn requests(segment: &Segment, [reads, writes]: [f32; 2]) -> f32 {
+    reads * segment.reads + writes * segment.writes
 }
 
 /// The members that a copy may replace, the one that is farthest from both of the volume's hosts first.

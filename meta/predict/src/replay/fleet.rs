@@ -8,8 +8,8 @@ use super::workload::Rates;
 use crate::{
     affinity::{Affinity, HeatScale},
     balancer::{
-        Arrival, Cluster, Cost, Freedom, Load, Members, Proposal, Reader, RoundLimits, Segment,
-        Server, Timeline, Volume, defaults, follow, plan,
+        Arrival, Cluster, Cost, Freedom, Load, Members, Proposal, Reader, RoundLimits,
+        SAME_HOST_MICROS, Segment, Server, Timeline, Volume, defaults, follow, plan,
     },
     planner::UTILISATION_MAX,
 };
@@ -21,7 +21,7 @@ const SEGMENT_BYTES: u64 = 1 << 30;
 /// The time that the fast loop needs to measure an overload and hand over primaries.
 const REACTION_SECONDS: f64 = 20.0;
 /// The round-trip times in microseconds from a program to the server on its host, and to the others.
-const ROUND_TRIPS: [u32; 2] = [50, 1_000];
+const ROUND_TRIPS: [u32; 2] = [SAME_HOST_MICROS, 1_000];
 pub(super) const DAY_SECONDS: f64 = 86_400.0;
 
 /// The load and activity that a simulated cluster has recorded.
@@ -102,7 +102,7 @@ impl Fleet {
         let mut volume = || {
             let mut draw = || index::sample(&mut random, servers, REPLICAS).into_vec();
             let hot = HOT_SHARES.map(|share| (draw(), share, false));
-            // One fixed segment per server stands for all the cold segments that it leads.
+            // One segment per server stands for all the cold segments that it leads at first. Only proximity moves it.
             let cold = (0..servers).map(|first| {
                 let members = (first..first + REPLICAS).map(|server| server % servers).collect();
                 (members, cold_share(servers), true)
@@ -196,6 +196,11 @@ impl Fleet {
                     loads[member as usize] += writes * segment.writes;
                 }
             }
+            let cold = volume.segments[HOT_SHARES.len()..].iter().enumerate();
+            for (first, segment) in cold.filter(|(first, s)| s.members[0] as usize != *first) {
+                loads[first] -= reads * segment.reads;
+                loads[segment.members[0] as usize] += reads * segment.reads;
+            }
         }
         for running in &self.running {
             let [reads, writes] = rates[running.volume];
@@ -230,6 +235,8 @@ impl Fleet {
 
     fn decide(&mut self, timeline: &Timeline, loads: &[Load], migrations: usize) {
         self.describe(loads);
+        // Relief may hand over a cold segment that proximity has moved, but never copies one.
+        self.open_cold(|first, members, _| migrations == 0 && members[0] != first);
         self.spent.retain(|&(time, _)| time > self.now - DAY_SECONDS);
         let spent = self.spent.iter().map(|&(_, bytes)| bytes).sum();
         let policy = RoundLimits {
@@ -244,11 +251,25 @@ impl Fleet {
             self.record_reliefs(&proposals);
             // Programs never move here, so the fast loop does not follow them.
             if timeline.period().is_some() {
+                // A segment with a member on the program's host needs no copy.
+                self.open_cold(|_, members, distances| {
+                    members.iter().any(|&server| distances[server as usize] == SAME_HOST_MICROS)
+                });
                 proposals.extend(self.approaches(timeline, &policy, &proposals));
             }
         }
         for proposal in proposals {
             self.start(&proposal);
+        }
+    }
+
+    /// Lets the planner move the cold segments that `is_open` selects by their first primary, their members and the
+    /// program's distances.
+    fn open_cold(&mut self, is_open: impl Fn(u32, &Members, &[u32]) -> bool) {
+        for volume in &mut self.cluster.volumes {
+            for (first, segment) in (0..).zip(&mut volume.segments[HOT_SHARES.len()..]) {
+                segment.fixed = !is_open(first, &segment.members, &volume.distances);
+            }
         }
     }
 
@@ -277,6 +298,7 @@ impl Fleet {
                 distances: own.distances.clone(),
                 other: None,
                 is_settled: true,
+                holds_lock: true,
                 relieved: relieved.map(|(&(_, segment, server), _)| (segment, server)).collect(),
             }
         };
@@ -377,6 +399,16 @@ mod tests {
     fn reads_load_the_primary_and_writes_every_replica() {
         assert_eq!(loads(&packed(), [100.0, 0.0]), [65, 5, 5, 5, 5]);
         assert_eq!(loads(&packed(), [0.0, 100.0]), [75, 75, 75, 15, 15]);
+    }
+
+    #[test]
+    fn proximity_also_brings_the_cold_segments_of_a_member_to_the_programs_host() {
+        let mut fleet = packed().with_proximity();
+        fleet.set_limit(1_000.0);
+        let timeline = Timeline::predictive(300.0, None, []);
+        fleet.plan(&timeline, &[timeline.steady(0.0, 100.0)]);
+        assert_eq!((fleet.record.handovers, fleet.record.bytes), (2, 0));
+        assert_eq!(loads(&fleet, [100.0, 0.0]), [75, 5, 5, 5, 5]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Volumes follow their readers. Server N is on the host `host-N`.
 
+mod lock;
+
 use std::{sync::Arc, time::Duration};
 
 use tidewater_predict::planner::{CandidateVerdict, Hold, Obstacle};

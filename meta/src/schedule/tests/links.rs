@@ -53,7 +53,8 @@ impl Cluster {
                 meta.apply(0, &place).expect("placed");
             }
         }
-        let attached = meta.apply(0, &Command::attach("own", false, "request".to_owned()));
+        let attached =
+            meta.apply(0, &Command::attach("own", false, "request".to_owned(), String::new()));
         let Ok(Done::Session(session)) = attached else { panic!("{attached:?}") };
         Self { meta, now: 0, session: session.0, latency_us: 100 }
     }

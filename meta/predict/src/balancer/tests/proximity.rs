@@ -14,6 +14,7 @@ fn reader(cluster: &Cluster, volume: usize, near: usize) -> Reader {
         distances: distances.collect(),
         other: None,
         is_settled: true,
+        holds_lock: false,
         relieved,
     }
 }
@@ -82,6 +83,66 @@ fn a_handover_needs_a_clearly_nearer_server_that_suits_the_volume() {
     for (case, change) in cases {
         assert_eq!(primaries(change), [1, 2, 3], "{case}");
     }
+}
+
+#[test]
+fn a_lock_holder_draws_idle_segments_to_its_own_host_and_written_ones_to_any_nearer_member() {
+    let cases: [(Case, _); 6] = [
+        (("idle", |_, _| {}), [1, 1, 1]),
+        (("without the lock", |_, reader| reader.holds_lock = false), [1, 2, 3]),
+        (
+            ("idle in the same rack", |_, r| r.distances = [999, 150, 999, 999, 999].into()),
+            [1, 2, 3],
+        ),
+        (
+            ("written in the same rack", |c, reader| {
+                c.volumes[0].load = timeline().steady(0.0, 10.0);
+                reader.distances = [999, 150, 999, 999, 999].into();
+            }),
+            [1, 1, 3],
+        ),
+        (
+            ("written without the lock", |c, reader| {
+                c.volumes[0].load = timeline().steady(0.0, 10.0);
+                reader.holds_lock = false;
+            }),
+            [1, 2, 3],
+        ),
+        (("busy receiver", |c, _| c.servers[1].background = 0.45), [1, 2, 3]),
+    ];
+    for ((case, change), expected) in cases {
+        let (placement, _) = outcome(1, |cluster, reader| {
+            cluster.volumes[0].load = Load::default();
+            reader.holds_lock = true;
+            change(cluster, reader);
+        });
+        assert_eq!(placement.iter().map(|set| set[0]).collect::<Vec<_>>(), expected, "{case}");
+    }
+}
+
+#[test]
+fn idle_handovers_are_paced_and_name_their_servers_and_distances() {
+    let mut cluster = far_volume(0.0);
+    cluster.volumes[0].segments = vec![cluster.volumes[0].segments[2]; 100];
+    let readers = [Reader { holds_lock: true, ..reader(&cluster, 0, 1) }];
+    for (handovers, expected) in [(512, 64), (20, 10)] {
+        let policy = RoundLimits { handovers, ..policy() };
+        let followed = follow(&cluster, &timeline(), &policy, &readers, &[]);
+        let Approach { proposal, distances, .. } = &followed.approaches[0];
+        assert_eq!(proposal.moves.len(), expected);
+        assert_eq!([&proposal.sources[..], &proposal.targets[..]], [[3], [1]]);
+        assert_eq!(distances.map(|seconds| (seconds * 1e6).round() as u32), [1_000, 50]);
+        assert!(proposal.explanation.promised_gain_seconds <= 0.0);
+    }
+}
+
+#[test]
+fn writes_justify_no_copy() {
+    let (placement, _) = outcome(0, |cluster, reader| {
+        cluster.volumes[0].load = timeline().steady(0.0, 10.0);
+        reader.holds_lock = true;
+    });
+    assert_eq!(placement, [[1, 2, 3], [2, 3, 1], [3, 1, 2]]);
 }
 
 #[test]
@@ -188,8 +249,8 @@ fn proximity_moves_add_no_overload_and_converge_with_load_balancing() {
                 segment.members = sample(&mut random, 5, 3).into_iter().map(|s| s as u32).collect();
             }
         }
-        let readers: Vec<_> =
-            (0..6).map(|v| reader(&cluster, v, random.random_range(0..5))).collect();
+        let readers = (0..6).map(|v| reader(&cluster, v, random.random_range(0..5)));
+        let readers: Vec<_> = readers.map(|r| Reader { holds_lock: seed % 2 == 0, ..r }).collect();
         let is_at_rest = (0..12).any(|_| {
             let relief = round(&mut cluster);
             let before = outlook(&cluster, &timeline());

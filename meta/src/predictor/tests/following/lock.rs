@@ -1,0 +1,249 @@
+//! Primaries start on the host that holds a volume's lock, and follow the lock. Server 1 leads all segments at first.
+
+use tidewater_proto::rpc;
+
+use super::*;
+use crate::{
+    fleet::Heartbeat,
+    health::headroom::tests::load_map,
+    schedule::{
+        migration::request::{self, Request},
+        roster,
+    },
+    state::{
+        command::UpdateServer,
+        job::{JobRow, JobSize, Task},
+        migration::{self, Phase, Spec, member_on},
+        predict::{Recommendation, SegmentMove},
+        rows::Tier,
+    },
+    testing::segment,
+};
+
+const LOCAL: ServerId = ServerId(2);
+type Case = (&'static str, fn(&mut Site));
+
+impl Site {
+    /// A site whose volume has just been attached on the host of `LOCAL`. Server 4 takes no new replicas.
+    fn locked() -> Self {
+        let mut site = Self::with_shares(Mode::Auto, 1, &[0.6, 0.4]);
+        site.update(UpdateServer { cordoned: Some(true), ..UpdateServer::of(FAST) });
+        site.lock_as("db", "1");
+        site
+    }
+
+    fn update(&mut self, update: UpdateServer) {
+        self.execute(Command::UpdateServer(update));
+    }
+
+    fn lock_as(&mut self, program: &str, instance: &str) {
+        let [program, instance, host] = [program, instance, "host-2"].map(str::to_owned);
+        self.detach();
+        let holder = Holder { program, instance, host, ..Holder::default() };
+        self.attach_as("v", holder, AttachMode::Exclusive);
+        (0..3).for_each(|_| self.model.tick());
+        self.locate(&[]);
+    }
+
+    /// Runs the fast loop on one frame in which every segment has `writes` per second, and no reads.
+    fn write(&mut self, writes: f64) -> Option<Reason> {
+        self.wall_ms += 1_000;
+        let mut frame = self.frame(0.0, None);
+        frame.segments.values_mut().for_each(|rates| rates.writes = writes);
+        frame.volumes.entry(VOLUME).or_default().load.rates.writes = 2.0 * writes;
+        if writes <= 0.0 {
+            frame.segments.clear();
+            frame.volumes.clear();
+        }
+        self.locate(&[]);
+        self.run(|sources, _, monitor| {
+            monitor.observe(sources, &frame, &|_| Affinity::default(), true).commands
+        })
+    }
+
+    /// The primary that a new segment would get.
+    fn new_primary(&self) -> ServerId {
+        let Model { log, overview, now, .. } = &self.model;
+        let volume = log.state.volumes.get(&VOLUME).unwrap();
+        roster::place_for(&log.state, overview, *now, volume, 9, false, false).unwrap()[0]
+    }
+
+    /// Lets all servers probe each other, while the path between servers 2 and 3 is broken.
+    fn break_path(&mut self) {
+        let mut orders = BTreeMap::<u64, Vec<ServerId>>::new();
+        for _ in 0..30 {
+            self.model.tick();
+            for from in 1..=4 {
+                let result = |to: ServerId| {
+                    let is_broken = matches!((from, to.0), (2, 3) | (3, 2));
+                    let fault =
+                        if is_broken { rpc::PathFault::NoConnection } else { rpc::PathFault::None };
+                    rpc::ProbeResult { server: to.0, fault: fault.into(), port: 0 }
+                };
+                let results = orders.remove(&from).into_iter().flatten().map(result).collect();
+                let report = rpc::PathReport { results, ..Default::default() };
+                let paths = &mut self.model.overview.detector.paths;
+                orders.insert(from, paths.exchange(ServerId(from), &report, self.model.now));
+            }
+        }
+        assert!(!self.model.overview.detector.paths.picture().works(LOCAL, ServerId(3)));
+    }
+
+    fn report(&mut self, server: u64, health: impl FnOnce(&mut Heartbeat)) {
+        let mut beat = Heartbeat::default();
+        health(&mut beat);
+        self.model.overview.detector.heard(ServerId(server), self.model.now, beat);
+    }
+}
+
+/// The conditions that keep both new and existing primaries away from the program's host.
+const OBSTACLES: [Case; 10] = [
+    ("shadow mode", |site| site.set(Mode::Shadow)),
+    ("opted out", |site| {
+        let op = Op::SetFollowing { volume: "v".to_owned(), follows: false, actor: String::new() };
+        site.execute(Command::Predict(op));
+    }),
+    ("pinned", |site| _ = site.model.log.state.migrations.homes.insert(VOLUME, Home::Anywhere)),
+    ("about to leave", |site| site.announce("v", "host-1")),
+    ("a job's writer", |site| site.lock_as("tidewater", "restore")),
+    ("a job's writer with a program's certificate", |site| site.lock_as("db", "tidewater:restore")),
+    ("a recorded job", |site| {
+        let plan = JobSize::default();
+        let row = JobRow { task: Task::Flatten, session: None, started_ms: 0, done_bytes: 0, plan };
+        site.model.log.state.jobs.rows.insert(VOLUME, row);
+    }),
+    ("slow", |site| site.update(UpdateServer { slow: Some(true), ..UpdateServer::of(LOCAL) })),
+    ("a sick disk", |site| {
+        site.report(LOCAL.0, |beat| beat.health.sick_disks.push(rpc::SickDisk::default()));
+    }),
+    ("a slower tier", |site| {
+        site.model.log.state.servers.get_mut(&LOCAL).unwrap().devices[0].tier = Tier::Hdd;
+    }),
+];
+
+#[test]
+fn a_new_primary_starts_on_the_locks_host_unless_that_is_unsuitable() {
+    // Without the lock, a server with fewer primaries than `LOCAL` would lead.
+    let start = || {
+        let mut site = Site::locked();
+        site.write(0.0);
+        assert_eq!(site.new_primary(), LOCAL);
+        site
+    };
+    let others: [Case; 4] = [
+        ("detached", Site::detach),
+        ("shared", |site| {
+            site.detach();
+            site.attach("host-2", AttachMode::Shared);
+        }),
+        ("at half of its limit", |site| {
+            let map = load_map(&[0.0, 0.55, 0.0], &[]);
+            site.model.overview.forecasts.headroom.set_map(Arc::new(map));
+        }),
+        ("cut off from a member", Site::break_path),
+    ];
+    for (case, change) in OBSTACLES.into_iter().chain(others) {
+        let mut site = start();
+        change(&mut site);
+        assert_ne!(site.new_primary(), LOCAL, "{case}");
+    }
+}
+
+#[test]
+fn idle_segments_follow_an_attach_and_written_ones_follow_later_too() {
+    let mut site = Site::locked();
+    assert_eq!((site.write(0.0), site.primaries()), (Some(Reason::Proximity), vec![0, 2, 0, 0]));
+    let distances = Evidence::of(site.last_decision()).proximity.unwrap().distances;
+    assert_eq!(distances.map(|seconds| (seconds * 1e6).round() as u32), [300, 50]);
+
+    let mut site = Site::locked();
+    site.wall_ms += 60_000;
+    assert_eq!(site.write(0.0), None);
+    assert!(matches!(site.progress(0.0), Progress::Waiting { .. }));
+    let reasons: Vec<_> = (0..15).filter_map(|_| site.write(5.0)).collect();
+    assert_eq!((reasons, site.primaries()), (vec![Reason::Proximity], vec![0, 2, 0, 0]));
+    assert_eq!(site.last_decision().paid, Some(true));
+}
+
+#[test]
+fn the_planning_loop_moves_the_idle_segments_that_an_attach_has_left() {
+    let mut site = Site::with_shares(Mode::Auto, 1, &[1.0, 0.0]);
+    site.model.overview.moved_by_operator.insert(segment(1), site.wall_ms);
+    site.lock_as("db", "1");
+    site.read_for(1);
+    assert_eq!(site.primaries(), [1, 1, 0, 0]);
+    site.wall_ms += 60_000;
+    site.read_for(2);
+    assert_eq!(site.primaries(), [0, 2, 0, 0]);
+}
+
+#[test]
+fn no_primary_follows_the_lock_to_an_unsuitable_or_unreachable_member() {
+    let others: [Case; 4] = [
+        ("cut off from a member", Site::break_path),
+        ("another member is stopping", |site| site.report(3, |beat| beat.leaving = true)),
+        ("another member has a sick disk", |site| {
+            site.report(3, |beat| beat.health.sick_disks.push(rpc::SickDisk::default()));
+        }),
+        ("during a snapshot's cut", |site| {
+            let [volume, name] = ["v", "s"].map(str::to_owned);
+            let begin = Begin { volumes: vec![volume], name, hold_ms: 1_000, ..Begin::default() };
+            site.execute(Command::Snapshot(snapshot::Op::Begin(begin)));
+        }),
+    ];
+    for (case, change) in OBSTACLES.into_iter().chain(others) {
+        for writes in [0.0, 5.0] {
+            let mut site = Site::locked();
+            change(&mut site);
+            let is_decided = site.write(writes).is_some();
+            assert_eq!(is_decided, case == "shadow mode", "{case}, {writes} writes");
+            assert_eq!(site.primaries()[1], 0, "{case}, {writes} writes");
+        }
+    }
+}
+
+#[test]
+fn no_primary_follows_the_lock_to_an_unverified_replica() {
+    let mut site = Site::with_shares(Mode::Auto, 1, &[1.0]);
+    let reason = Reason::Rebalance;
+    let asked = Request {
+        spec: Spec { volume: VOLUME, reason, decision: None, probation_ms: 1_000, request: 0 },
+        actor: String::new(),
+        destination: Destination::Exact([(0, [4, 2, 3].map(ServerId).to_vec())].into()),
+        segments: None,
+        primary: None,
+    };
+    site.move_to("host-4");
+    (0..3).for_each(|_| site.model.tick());
+    let Model { log, overview, now, .. } = &site.model;
+    let start = request::plan(&log.state, overview, *now, &asked, &|_| None).unwrap();
+    site.execute(Command::Migration(migration::Op::Start(start)));
+    let is_unverified_member = |site: &Site| {
+        let state = &site.model.log.state;
+        let record = state.segment(segment(0)).unwrap();
+        let phase = state.migrations.running.get(&VOLUME).unwrap().phase;
+        record.is_active() && member_on(record, FAST).is_some() && phase <= Phase::Verifying
+    };
+    while !is_unverified_member(&site) {
+        site.model.tick();
+    }
+
+    // The planner leaves a migrating segment alone, but `apply` must not rely on that.
+    let recommendation = Recommendation {
+        volume: VOLUME,
+        reason: Reason::Proximity,
+        sources: vec![ServerId(1)],
+        targets: vec![FAST],
+        bytes: 0,
+        evidence: String::new(),
+        moves: vec![SegmentMove {
+            index: 0,
+            source: [1, 2, 3, 4].map(ServerId).to_vec(),
+            target: [4, 1, 2, 3].map(ServerId).to_vec(),
+        }],
+        host: "host-4".to_owned(),
+    };
+    site.tolerates_refusals = true;
+    site.commit(Op::HandOver { recommendation });
+    assert_eq!(site.primary(), ServerId(1));
+}
