@@ -149,10 +149,35 @@ fn a_device_is_held_exclusively_and_a_write_to_it_stops_the_import() {
     );
     site.assert_stops_at_change(job);
     site.assert_refused("--resume $(cat device) v", "written sectors");
+    site.assert_refused("--resume $(cat device) v --source-is-unchanged", "written sectors");
+    // A new attachment has new counters, so the changed device looks like the original.
+    for file in ["disk.raw", "original.raw"] {
+        site.shell.run(&format!(
+            "old=$(cat device); losetup --find --show {file} >device; losetup --detach $old"
+        ));
+        site.assert_refused("--resume $(cat device) v", "may have changed");
+    }
+    site.shell.run("tidewater volume import --resume $(cat device) v --source-is-unchanged");
+    site.assert_holds_image();
+}
+
+#[test]
+fn a_loop_device_resumes_unconfirmed_only_while_its_file_is_unchanged() {
+    if !have(&["losetup"]) || !can_mount() {
+        return;
+    }
+    let site = Site::start(48 * MIB);
+    // The device's counters miss a write to its file, and the fingerprint does not cover the changed block.
+    site.shell.run("losetup --find --show disk.raw >device; cp -p disk.raw original.raw");
+    let _device = LoopDevice(&site.shell);
+    let job = site.start_stalled("$(cat device)");
+    site.shell.run("dd if=/dev/urandom of=disk.raw bs=4k seek=10300 count=1 conv=notrunc");
+    site.assert_stops_at_change(job);
+    site.assert_refused("--resume $(cat device) v", "on a file modified at");
     site.shell.run(
-        "old=$(cat device); losetup --find --show original.raw >device; losetup --detach $old",
+        "dd if=original.raw of=disk.raw bs=4k skip=10300 seek=10300 count=1 conv=notrunc
+         touch -r original.raw disk.raw; tidewater volume import --resume $(cat device) v",
     );
-    site.shell.run("tidewater volume import --resume $(cat device) v");
     site.assert_holds_image();
 }
 

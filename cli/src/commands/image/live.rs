@@ -7,7 +7,7 @@ use tidewater_client::{MetaError, live::Source as _, rpc};
 use super::{
     file_failure,
     input::{Input, STDIN, Source},
-    live_source::RawImage,
+    live_source::{Comparison, RawImage},
     sharing::shared_storage,
     unsuitable,
 };
@@ -17,6 +17,7 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct LiveArgs {
     /// Make the volume usable at once, and keep copying in the foreground; for a block device or a raw file
     #[arg(long, group = "serving")]
@@ -27,6 +28,9 @@ pub(super) struct LiveArgs {
     /// Confirm that a source on shared storage is a snapshot, which no other host can change
     #[arg(long, requires = "serving")]
     source_is_snapshot: bool,
+    /// With --resume, confirm that nothing has written to a device whose write counters cannot prove it, as after a reboot
+    #[arg(long, requires = "resume", conflicts_with = "live")]
+    source_is_unchanged: bool,
 }
 
 pub(super) fn not_raw(path: &Path) -> Failure {
@@ -89,21 +93,39 @@ pub(super) async fn resume(
     let data_bytes = input.allocated_bytes();
     let mut image = args.source(path, input, data_bytes)?;
     let found = image.describe().id;
-    match volume.restore.as_ref().and_then(|restore| restore.source.as_ref()) {
-        Some(recorded) if recorded.kind() == rpc::LiveSourceKind::Backup => Err(Failure::new(
-            Code::Conflict,
-            format!("volume {name:?} is being restored from a backup"),
-        )
-        .hint("use `tidewater backup restore --resume`")),
-        Some(rpc::LiveSource { location, id, .. }) if !image.continues(id) => {
+    let recorded = volume.restore.as_ref().and_then(|restore| restore.source.as_ref());
+    if recorded.is_some_and(|source| source.kind() == rpc::LiveSourceKind::Backup) {
+        let message = format!("volume {name:?} is being restored from a backup");
+        return Err(
+            Failure::new(Code::Conflict, message).hint("use `tidewater backup restore --resume`")
+        );
+    }
+    // Rebuilt metadata has only a fingerprint of the id, which the cluster compares when the job begins.
+    let (location, id) =
+        recorded.map_or(("", &found), |source| (source.location.as_str(), &source.id));
+    let path = path.display();
+    match image.compare(id) {
+        Comparison::Changed => {
             let message = format!(
-                "the import of volume {name:?} began with {location} ({id}), and {} differs ({found})",
-                path.display()
+                "the import of volume {name:?} began with {location} ({id}), and {path} differs ({found})"
             );
             Err(Failure::new(Code::Conflict, message)
                 .hint("name the unchanged source, or an exact copy of it"))
         }
-        _ => copy(context, &volume, image).await,
+        Comparison::Unknown if volume.restore.is_some() && !args.source_is_unchanged => {
+            let message = format!(
+                "{path} may have changed since the import of volume {name:?} began: the device was attached \
+                 again, or Linux does not count all writes to it"
+            );
+            Err(Failure::new(Code::Conflict, message).hint(
+                "if nothing has written to the device, add --source-is-unchanged; even a mount can write, and \
+                 the volume would then mix old and new data",
+            ))
+        }
+        Comparison::Unchanged | Comparison::Unknown => {
+            image.adopt_id(id);
+            copy(context, &volume, image).await
+        }
     }
 }
 

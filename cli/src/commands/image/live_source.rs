@@ -1,7 +1,8 @@
 //! A raw file or a block device as the source of a live import.
 //!
 //! The volume must never get data from two versions of its source. A job therefore checks for a change after each read,
-//! and a later job compares the source's id with the one that the volume has recorded.
+//! and a later job compares the source's id with the one that the volume has recorded. An id only samples the contents,
+//! so that comparison also relies on a modification time or on write counters.
 
 use std::{
     fs::{self, File},
@@ -23,7 +24,7 @@ use tidewater_client::{
 };
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
-use super::sharing::sysfs_directory;
+use super::sharing::{backing_file, sysfs_directory};
 
 /// The most ranges of data that a volume records.
 const RANGES_MAX: u64 = 65_536;
@@ -38,6 +39,15 @@ const CHANGED_SECTORS: [usize; 2] = [6, 13];
 /// Separates the parts of a device's id: its contents, its attachment to a host, and its version in that attachment.
 const SEPARATOR: &str = "; ";
 
+/// How a source compares with the one from which an import began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    Unchanged,
+    /// The sampled contents match, but no write counters cover the time in between.
+    Unknown,
+    Changed,
+}
+
 pub(super) struct RawImage {
     disk: Arc<Disk>,
     description: rpc::LiveSource,
@@ -49,6 +59,8 @@ struct Disk {
     size_bytes: u64,
     /// `None` for a regular file.
     sysfs: Option<PathBuf>,
+    /// The file behind a loop device. A write to that file bypasses the device's counters.
+    backing: Option<File>,
     /// The result of [`Disk::version`] when the job began.
     first_version: String,
 }
@@ -63,7 +75,9 @@ impl RawImage {
         }
         let size_bytes = seek(&file, SeekFrom::End(0))?;
         let path = std::path::absolute(path)?;
-        let mut disk = Disk { file, path, size_bytes, sysfs, first_version: String::new() };
+        let backing = sysfs.as_deref().and_then(backing_file);
+        let first_version = String::new();
+        let mut disk = Disk { file, path, size_bytes, sysfs, backing, first_version };
         disk.first_version = disk.version()?;
         let padded_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
         let unit_bytes = size_bytes.div_ceil(RANGES_MAX).next_multiple_of(CHUNK_BYTES);
@@ -80,13 +94,14 @@ impl RawImage {
         Ok(Self { disk: Arc::new(disk), description })
     }
 
-    /// Takes the `recorded` id of the volume's source, unless this source is known to differ from that one.
-    pub(super) fn continues(&mut self, recorded: &str) -> bool {
-        let is_same = is_same_source(recorded, &self.description.id);
-        if is_same {
-            recorded.clone_into(&mut self.description.id);
-        }
-        is_same
+    /// Compares this source with the `recorded` id of a volume's source.
+    pub(super) fn compare(&self, recorded: &str) -> Comparison {
+        compare_ids(recorded, &self.description.id, self.disk.notices_writes())
+    }
+
+    /// Takes the `recorded` id of a volume's source, which a job must present to the cluster.
+    pub(super) fn adopt_id(&mut self, recorded: &str) {
+        recorded.clone_into(&mut self.description.id);
     }
 
     /// Runs `read` on a thread that may block. Its result counts only if the source is still unchanged afterwards.
@@ -116,10 +131,22 @@ impl RawImage {
     }
 }
 
-/// Compares two ids. The write counters of different attachments are unrelated.
-fn is_same_source(first: &str, second: &str) -> bool {
+/// `notices_writes` is [`Disk::notices_writes`] of the second source.
+fn compare_ids(first: &str, second: &str, notices_writes: bool) -> Comparison {
     let [first, second] = [first, second].map(|id| id.split(SEPARATOR).collect::<Vec<_>>());
-    first == second || first[0] == second[0] && first.get(1) != second.get(1)
+    // The write counters of different attachments are unrelated.
+    let is_reattached = first[0] == second[0] && first.get(1) != second.get(1);
+    if first == second && notices_writes {
+        Comparison::Unchanged
+    } else if first == second || is_reattached {
+        Comparison::Unknown
+    } else {
+        Comparison::Changed
+    }
+}
+
+fn modified(file: &File) -> io::Result<jiff::Timestamp> {
+    Ok(jiff::Timestamp::try_from(file.metadata()?.modified()?).unwrap_or_default())
 }
 
 /// Names a device from its attachment until its removal or a reboot, which is how long its write counters last.
@@ -158,18 +185,27 @@ impl Disk {
         Ok(data)
     }
 
-    /// A text that changes with any write from this host. For a device, it is valid only until the device is removed.
+    /// A text that changes with the writes from this host. For a device, it is valid only until the device is removed.
     fn version(&self) -> io::Result<String> {
         let size_bytes = seek(&self.file, SeekFrom::End(0))?;
         let Some(sysfs) = &self.sysfs else {
-            let modified = jiff::Timestamp::try_from(self.file.metadata()?.modified()?);
-            return Ok(format!("{size_bytes} bytes modified at {}", modified.unwrap_or_default()));
+            return Ok(format!("{size_bytes} bytes modified at {}", modified(&self.file)?));
         };
         // A container may have no sysfs. The exclusive open then remains the only protection.
         let counters = fs::read_to_string(sysfs.join("stat")).unwrap_or_default();
         let counter = |at| counters.split_whitespace().nth(at)?.parse::<u64>().ok();
         let sectors: u64 = CHANGED_SECTORS.into_iter().filter_map(counter).sum();
-        Ok(format!("{size_bytes} bytes with {sectors} written sectors"))
+        let version = format!("{size_bytes} bytes with {sectors} written sectors");
+        let Some(backing) = &self.backing else { return Ok(version) };
+        Ok(format!("{version}, on a file modified at {}", modified(backing)?))
+    }
+
+    /// Whether [`Self::version`] changes with every write, even one while no job holds the source open.
+    fn notices_writes(&self) -> bool {
+        let Some(sysfs) = &self.sysfs else { return true };
+        // A partition has no `queue`, and must not count: its counters miss the writes through the entire disk.
+        let is_counting = fs::read(sysfs.join("queue/iostats")).is_ok_and(|flag| flag == b"1\n");
+        is_counting && (self.backing.is_some() || !sysfs.join("loop").exists())
     }
 
     /// Identifies the contents, whatever the source's path or host. A device's number may name another disk after a reboot.
@@ -223,6 +259,39 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_device_is_unchanged_only_if_its_counters_cover_every_write() {
+        let recorded = "data; boot 1; 8 sectors";
+        for (found, notices_writes, expected) in [
+            (recorded, true, Comparison::Unchanged),
+            (recorded, false, Comparison::Unknown),
+            ("data; boot 2; 8 sectors", true, Comparison::Unknown),
+            ("data; boot 2; 0 sectors", true, Comparison::Unknown),
+            ("data; boot 1; 16 sectors", true, Comparison::Changed),
+            ("other; boot 2; 8 sectors", true, Comparison::Changed),
+        ] {
+            assert_eq!(compare_ids(recorded, found, notices_writes), expected, "{found}");
+        }
+
+        let sysfs = tempfile::tempdir().unwrap();
+        let disk = Disk {
+            file: tempfile::tempfile().unwrap(),
+            path: PathBuf::new(),
+            size_bytes: 0,
+            sysfs: Some(sysfs.path().to_owned()),
+            backing: None,
+            first_version: String::new(),
+        };
+        assert!(!disk.notices_writes(), "a partition, or a container without sysfs");
+        fs::create_dir(sysfs.path().join("queue")).unwrap();
+        for (flag, expected) in [("0\n", false), ("1\n", true)] {
+            fs::write(sysfs.path().join("queue/iostats"), flag).unwrap();
+            assert_eq!(disk.notices_writes(), expected, "{flag}");
+        }
+        fs::create_dir(sysfs.path().join("loop")).unwrap();
+        assert!(!disk.notices_writes(), "a loop device whose file cannot be opened");
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
@@ -236,7 +305,7 @@ mod tests {
             }
             let size_bytes = file.metadata().unwrap().len() + hole_bytes;
             file.set_len(size_bytes).unwrap();
-            let disk = Disk { file, path: PathBuf::new(), size_bytes, sysfs: None, first_version: String::new() };
+            let disk = Disk { file, path: PathBuf::new(), size_bytes, sysfs: None, backing: None, first_version: String::new() };
             let unit_bytes = unit_chunks * CHUNK_BYTES;
             let ranges = disk.data_ranges(0..u64::MAX, unit_bytes).unwrap();
             prop_assert!(written.iter().all(|offset| ranges.iter().any(|range| range.contains(offset))));

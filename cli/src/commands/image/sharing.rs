@@ -39,6 +39,12 @@ pub(super) fn sysfs_directory(file: &File) -> Option<PathBuf> {
     Some(format!("/sys/dev/block/{}:{}", major(number), minor(number)).into())
 }
 
+/// Opens the file behind the loop device with this directory in sysfs.
+pub(super) fn backing_file(directory: &Path) -> Option<File> {
+    let path = fs::read_to_string(directory.join("loop/backing_file")).ok()?;
+    File::open(path.trim_end_matches('\n')).ok()
+}
+
 /// Names the shared storage on which `file` lies. A snapshot of an RBD image does not count, because it cannot change.
 pub(super) fn shared_storage(file: &File) -> Option<&'static str> {
     if let Some(directory) = sysfs_directory(file) {
@@ -54,15 +60,11 @@ fn below_device(directory: &Path) -> Option<&'static str> {
     if directory.join("partition").exists() {
         directory.pop();
     }
-    let attribute = |name: &str| {
-        let text = fs::read_to_string(directory.join(name)).ok()?;
-        Some(text.trim_end_matches('\n').to_owned())
-    };
-    if let Some(snapshot) = attribute("device/current_snap") {
-        return (snapshot == "-").then_some("Ceph RBD");
+    if let Ok(snapshot) = fs::read_to_string(directory.join("device/current_snap")) {
+        return (snapshot.trim_end() == "-").then_some("Ceph RBD");
     }
-    if let Some(backing) = attribute("loop/backing_file") {
-        return shared_storage(&File::open(backing).ok()?);
+    if let Some(backing) = backing_file(&directory) {
+        return shared_storage(&backing);
     }
     // With native multipath, an NVMe namespace belongs to a subsystem, which links to its controllers.
     let paths = [directory.clone()].into_iter().chain(links(&directory.join("device"), "nvme"));
