@@ -70,7 +70,7 @@ impl BlockInheritance {
         if let Some(refusal) = area.failures.of_table() {
             return refuse(refusal);
         }
-        // Save the table first, because a segment with data but no table would be mistaken for a flattened clone.
+        // Save the table first, because rebuilt metadata takes a segment with data but no table for an ordinary one.
         if !area.store.is_stored() && area.store.is_synced() {
             area.store.save_header();
         }

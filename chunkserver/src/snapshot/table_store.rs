@@ -250,16 +250,17 @@ impl TableStore {
             {
                 self.table.assume_origin(set.origin);
             }
-            // A salvaged replica may have lost its table, and the data that it lacks must not read as zeroes. This is
-            // also right if the restore has finished without the record's knowledge, because a segment that never had
-            // a table has only zeroes in the source.
-            (Origin::Empty, Origin::Restore { .. }) if !self.is_stored => {
+            // A salvaged replica may have lost its table, and the data that it inherits must not read as zeroes. This
+            // is also right if the record is older than a flatten, because a segment that never had a table has only
+            // zeroes in the parent.
+            (Origin::Empty, recorded) if recorded.is_clone() && !self.is_stored => {
                 self.table.assume_origin(set.origin);
                 for chunk in (0..TABLE_CHUNK).filter(|&chunk| context.stored.holds(chunk)) {
                     self.table.set_own(chunk);
                 }
                 self.save_header();
             }
+            // The table was created after a flatten, which restored metadata does not know.
             (Origin::Empty, recorded) if recorded.is_clone() => {
                 self.table.assume_origin(Origin::Flattened);
             }

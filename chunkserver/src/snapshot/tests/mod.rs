@@ -113,27 +113,33 @@ fn clearing_a_segment_takes_one_entry() {
 }
 
 #[test]
-fn a_restoring_segment_that_has_lost_its_table_keeps_its_writes_and_still_inherits_the_rest() {
-    for (has_map, space) in
-        [false, true].map(|map| [(map, Space::Ample), (map, Space::Full)]).concat()
-    {
-        let mut model = Model::without_faults(2);
-        model.record.snapshots.origin = Origin::Restore { source: 7 };
-        model.run(copy_up(chunks_extent(0, 1)));
-        // Only a change to an inherited block installs the map.
-        let block = if has_map { BLOCKS } else { 0 };
-        model.run(write(Extent::of_blocks(block..block + 1), 3));
-        assert_eq!(model.replica.inherited().is_installed(), has_map);
-
-        model.replica.chunks.remove(&TABLE_CHUNK).unwrap();
-        model.space = space;
-        model.fail_over();
-        model.check_contents();
-        model.space = Space::Ample;
-        model.run(copy_up(chunks_extent(0, 1)));
-        model.run(copy_up(chunks_extent(1, 1)));
-        model.finish();
+fn a_clone_that_has_lost_its_table_keeps_its_writes_and_still_inherits_the_rest() {
+    let clone = Origin::Clone { volume: VolumeId(1), snapshot: 9 };
+    for origin in [clone, Origin::Restore { source: 7 }] {
+        for has_map in [false, true] {
+            check_lost_table(origin, has_map, Space::Ample);
+            check_lost_table(origin, has_map, Space::Full);
+        }
     }
+}
+
+fn check_lost_table(origin: Origin, has_map: bool, space: Space) {
+    let mut model = Model::without_faults(2);
+    model.record.snapshots.origin = origin;
+    model.run(copy_up(chunks_extent(0, 1)));
+    // Only a change to an inherited block installs the map.
+    let block = if has_map { BLOCKS } else { 0 };
+    model.run(write(Extent::of_blocks(block..block + 1), 3));
+    assert_eq!(model.replica.inherited().is_installed(), has_map);
+
+    model.replica.chunks.remove(&TABLE_CHUNK).unwrap();
+    model.space = space;
+    model.fail_over();
+    model.check_contents();
+    model.space = Space::Ample;
+    model.run(copy_up(chunks_extent(0, 1)));
+    model.run(copy_up(chunks_extent(1, 1)));
+    model.finish();
 }
 
 /// A clone without an inherited map, which has stored its table and chunk 0.

@@ -134,8 +134,8 @@ fn take_origin(step: &mut Step<'_>, report: &TableReport) {
         (Origin::Flattened, Some(CloneRow { restored: true, .. })) => {
             access::flatten(step, volume, REPAIR);
         }
-        // A forced recovery from a damaged replica lost this segment's version table. The other segments still inherit
-        // from the parent.
+        // A primary of release 0.4.0 reports this if a salvage has lost the segment's version table. The other segments
+        // still inherit from the parent.
         (Origin::Flattened, Some(_)) => edit_segments(step, volume, |other, set| {
             if other == index {
                 set.origin = Origin::Flattened;
