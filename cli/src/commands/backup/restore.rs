@@ -24,6 +24,7 @@ use crate::{
         labels::LabelArgs,
         new_volume::{self, Keys, Wanted},
         repeat::{Changed, RepeatFlag},
+        volume,
     },
     failure::{Code, Failure},
 };
@@ -204,20 +205,33 @@ fn print(
     }
 }
 
+/// The systemd unit gives up at exit code 3, which a deleted volume must cause whatever the state of the repository. A
+/// missing repository must not cause it, because its disk may yet be mounted.
 async fn resume(context: &Context, args: &Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
-    let repository = args.location.open(false).await?;
-    let address = args.location.address()?;
-    let mut unfinished = Vec::new();
-    for volume in args.resume.iter().collect::<BTreeSet<_>>() {
-        match Unfinished::find(cluster, &repository, &address, volume, args.backup.as_deref())
-            .await?
-        {
-            Some(found) => unfinished.push(found),
-            None => eprintln!("note: volume {volume:?} has no unfinished live restore"),
+    let print = |views| print(context, Changed::yes(views), args.resume.len() > 1);
+    let mut volumes = Vec::new();
+    for name in args.resume.iter().collect::<BTreeSet<_>>() {
+        if volume::get(context, name).await?.restore.is_some() {
+            volumes.push(name);
+        } else {
+            eprintln!("note: volume {name:?} has no unfinished live restore");
         }
     }
-    let print = |views| print(context, Changed::yes(views), args.resume.len() > 1);
+    if volumes.is_empty() {
+        return print(Vec::new());
+    }
+    let retryable = |failure: Failure| match failure.code {
+        Code::NotFound => Failure { code: Code::Other, ..failure },
+        _ => failure,
+    };
+    let repository = args.location.open(false).await.map_err(|error| retryable(error.into()))?;
+    let address = args.location.address()?;
+    let mut unfinished = Vec::new();
+    for name in volumes {
+        let found = Unfinished::find(cluster, &repository, &address, name, args.backup.as_deref());
+        unfinished.extend(found.await.map_err(retryable)?);
+    }
     live::run(cluster, unfinished, print).await
 }
 

@@ -107,6 +107,19 @@ impl Site {
         fs::write(objects.find(is_wanted).expect("stored").path(), "corrupt").expect("written");
     }
 
+    /// Runs the command of the systemd unit. Returns its exit code, and whether systemd would restart it.
+    fn run_unit(&self, volume: &str, repository: &str) -> (i32, bool) {
+        let unit = fs::read_to_string(root().join("packaging/systemd/tidewater-restore@.service"));
+        let unit = unit.expect("shipped");
+        let setting =
+            |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect("set");
+        let command = setting("ExecStart=/usr/bin/").replace("%I", volume);
+        let code = self.shell.code_of(&format!("TIDEWATER_BACKUP_REPO={repository} {command}"));
+        let code = code.expect("exits");
+        let mut last = setting("RestartPreventExitStatus=").split(' ');
+        (code, code != 0 && !last.any(|listed| listed.parse() == Ok(code)))
+    }
+
     fn pins(&self) -> usize {
         let pins = fs::read_dir(self.cluster.directory().join("repository/live-restores"));
         pins.map_or(0, Iterator::count)
@@ -169,13 +182,10 @@ fn a_volume_without_a_job_keeps_its_writes_and_its_backup_and_never_reads_zeroes
     site.await_output("tidewater health", "RESTORE_STALLED.*backup restore --resume copy");
     site.assert_read_stalls("copy", 7 * MIB);
 
-    let unit = fs::read_to_string(root().join("packaging/systemd/tidewater-restore@.service"));
-    let unit = unit.expect("shipped");
-    let command =
-        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/")).expect("a command");
+    assert_eq!(site.run_unit("copy", "unmounted"), (1, true));
     // An enabled unit also starts after the restore has finished.
-    for _ in 0..2 {
-        site.shell.run(&command.replace("%I", "copy"));
+    for repository in ["repository", "repository", "unmounted"] {
+        assert_eq!(site.run_unit("copy", repository), (0, false));
     }
     site.assert_content("copy", &model);
     assert_eq!((site.pins(), site.count("job list")), (0, 0));
@@ -384,6 +394,9 @@ fn a_damaged_chunk_fails_only_its_reads_and_jobs_are_paused_replaced_and_abandon
     let row = site.cluster.block_on(row).expect("exists");
     site.shell.run("tidewater volume delete other --yes");
     assert_eq!(site.await_exit(&mut other), Some(3));
+    for repository in ["repository", "unmounted"] {
+        assert_eq!(site.run_unit("other", repository), (3, false));
+    }
     let prune = format!("backup prune --yes --backup {id}");
     site.json(&prune, 0);
     assert_eq!((site.count("backup list"), site.pins()), (1, 1));
