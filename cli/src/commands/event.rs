@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use clap::Subcommand;
+use clap::{Subcommand, builder::PossibleValuesParser};
 use serde::Serialize;
 use tidewater_meta::narrative;
 use tidewater_proto::rpc;
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         since: Option<Span>,
         /// Only show events of this kind, such as member-removed
-        #[arg(long)]
+        #[arg(long, value_parser = PossibleValuesParser::new(narrative::KINDS), hide_possible_values = true)]
         kind: Option<String>,
         /// Maximum number of events
         #[arg(long, default_value_t = 1000)]

@@ -50,6 +50,7 @@ fn values_are_validated_before_any_server_is_contacted() {
         &["cluster", "init", "--node", "7400"],
         &["cluster", "init", "--node", "1=a:1", "--segment-size", "3KiB"],
         &["node", "show", "not a name"],
+        &["event", "list", "--kind", "member-remove"],
         &["volume", "list", "--endpoint", "nonsense"],
         &["volume", "list", "--timeout", "10"],
     ] {

@@ -21,3 +21,6 @@ pub use names::subject_of;
 pub use sentence::describe;
 #[cfg(test)]
 pub(crate) use tests::has_sentence;
+
+/// The names of all kinds of events.
+pub const KINDS: &[&str] = crate::state::rows::EventKind::NAMES;
