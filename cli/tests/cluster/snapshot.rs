@@ -194,6 +194,7 @@ fn snapshots_are_read_compared_rolled_back_and_freed() {
     refused(c, "snapshot show v@c", 3, "no snapshot");
     refused(c, "snapshot create v", 2, "VOLUME@NAME");
     refused(c, "snapshot rollback v@a --confirm v", 4, "attached");
+    refused(c, "snapshot rollback v@a --confirm v", 4, "tidewater attach detach SESSION");
     v.close(c);
 
     ok(c, "volume resize v 8MiB");

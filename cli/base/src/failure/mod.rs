@@ -68,6 +68,10 @@ impl Code {
 /// Hint for a failure to bind a listen address.
 pub const FREE_ADDRESS: &str = "use a local address and a port or socket that is free";
 
+/// Hint for a volume that another client has attached.
+const RELEASE_HOLDER: &str = "stop the holder that `tidewater attach list` shows; if it no longer runs, release the \
+                              volume with `tidewater attach detach SESSION`, which loses its unsynced writes";
+
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -176,6 +180,7 @@ impl From<MetaError> for Failure {
             MetaCode::Conflict if error.reason == Reason::NotFenced => failure.hint(
                 "do not repeat the detach; each segment fences the holder before it serves another, and `tidewater health` shows which are inactive",
             ),
+            MetaCode::Conflict if error.reason == Reason::Attached => failure.hint(RELEASE_HOLDER),
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
@@ -290,15 +295,12 @@ impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         match error {
             SnapshotError::Meta(error) => error.into(),
-            SnapshotError::Open(error) => {
-                let attached = matches!(&error, OpenError::Meta { source, .. } if source.reason == Reason::Attached);
-                let failure = Self::from(GatewayError::Open(error));
-                // These commands have no --take-over.
-                if attached {
-                    return failure.hint("`tidewater attach list` shows the holder, which must release the volume first");
-                }
-                failure
+            // These commands have no --take-over.
+            SnapshotError::Open(OpenError::Meta { volume, source }) => {
+                let failure = Self::from(source);
+                Self { message: format!("attach volume {volume}: {failure}"), ..failure }
             }
+            SnapshotError::Open(error) => GatewayError::Open(error).into(),
             SnapshotError::Io(error) => error.into(),
             SnapshotError::Cancelled => Self::new(Code::Conflict, error.to_string())
                 .hint("`tidewater job list` and `tidewater event list` show what happened"),
