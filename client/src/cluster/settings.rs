@@ -12,4 +12,6 @@ super::service_calls! {
     record_restored_volume(RestoredVolume) -> Empty;
     /// Applies a setting of another cluster, unless it has been applied before.
     restore_setting(RestoreSettingRequest) -> Empty;
+    /// Records what the restore of another cluster has yet to do.
+    record_unrestored(Unrestored) -> Empty;
 }

@@ -248,6 +248,15 @@ findings! {
         remedy: "Once the cluster is full, writes that need new space fail. Delete data or add capacity before the \
                  time to full in `tidewater predict space` has passed.",
     }
+    /// `backup restore --all` has not restored some volumes or settings of a lost cluster.
+    ClusterPartlyRestored = "CLUSTER_PARTLY_RESTORED" {
+        severity: Warning,
+        subject: Cluster,
+        source: Check(|state, _| checks::backups::partly_restored(state)),
+        remedy: "If the command is still running, wait for it. Otherwise remove the causes that it printed, and \
+                 repeat `tidewater backup restore --all`, which does only what is missing. To do without the rest, \
+                 add `--abandon`.",
+    }
     /// A metadata restore is waiting for chunkservers.
     ClusterRestoring = "CLUSTER_RESTORING" {
         severity: Error,

@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-const FAILURE_BYTES_MAX: usize = 768;
+const TEXT_BYTES_MAX: usize = 768;
 
 unary_service! {
     settings_server::Settings, settings_server::SettingsServer<Service>;
@@ -39,6 +39,12 @@ unary_service! {
     list_restored(consensus; ListRestoredRequest) -> ListRestoredReply;
     record_restored_volume(consensus; RestoredVolume) -> Empty;
     restore_setting(consensus; RestoreSettingRequest) -> Empty;
+    record_unrestored(consensus; Unrestored) -> Empty;
+}
+
+/// Shortens a client's text to one line for a finding.
+fn printable(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
 }
 
 async fn get_settings(
@@ -163,10 +169,7 @@ async fn report_settings(
     let report = match access::program().filter(|program| !program.reads_settings) {
         Some(program) => Report::NotGranted(program.as_ref().clone()),
         None if failure.is_empty() => Report::Current,
-        None => {
-            let start = &failure[..failure.floor_char_boundary(FAILURE_BYTES_MAX)];
-            Report::Failed(start.replace(char::is_control, " "))
-        }
+        None => Report::Failed(printable(&failure)),
     };
     if destinations(&consensus.view().state).contains_key(location.as_str()) {
         clients.settings().record(location, report, consensus.now());
@@ -221,6 +224,14 @@ async fn restore_setting(
     let value = decode(&kind, &value)?;
     let subject = Subject { kind, name, volumes };
     consensus.execute(Command::Settings(Op::Apply { cluster, subject, value })).await
+}
+
+async fn record_unrestored(
+    consensus: &Consensus,
+    rpc::Unrestored { cluster, steps }: rpc::Unrestored,
+) -> Reply<rpc::Empty> {
+    let op = Op::RecordUnrestored { cluster, steps: printable(&steps) };
+    consensus.execute(Command::Settings(op)).await
 }
 
 #[cfg(test)]

@@ -30,6 +30,8 @@ tables! {
     volumes: String => RestoredVolume = 225,
     /// By [`Subject::key`], and likewise never removed.
     settings: String => Subject = 226,
+    /// Describes the steps that a restore has yet to do, by the lost cluster's id.
+    unrestored: String => String = 227,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,8 +86,21 @@ pub(crate) struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
-    RecordVolume { volume: VolumeId, source: Source, backup: Backup },
-    Apply { cluster: String, subject: Subject, value: Value },
+    RecordVolume {
+        volume: VolumeId,
+        source: Source,
+        backup: Backup,
+    },
+    Apply {
+        cluster: String,
+        subject: Subject,
+        value: Value,
+    },
+    /// Without `steps`, removes the record of each cluster whose id starts with `cluster`.
+    RecordUnrestored {
+        cluster: String,
+        steps: String,
+    },
 }
 
 /// The start of the keys of everything that was restored from `cluster`.

@@ -80,6 +80,10 @@ fn detail<'a>(rows: &'a [(String, String)], wanted: &str) -> &'a str {
     &found.unwrap_or_else(|| panic!("no {wanted:?} in {rows:#?}")).1
 }
 
+fn await_restored(site: &Site) {
+    site.shell.await_code("{ tidewater health -o json || true; } >health; grep kind health && ! grep PARTLY_RESTORED health", 0);
+}
+
 /// The kind, subject and value of each setting, with volumes by their names.
 fn settings(site: &Site) -> Vec<String> {
     let reply = site.cluster.control().get_settings(rpc::GetSettingsRequest::default());
@@ -161,8 +165,14 @@ fn lost_cluster_returns_with_its_settings_and_without_its_deleted_volumes() {
         new.shell.printed()
     );
     assert_eq!(new.first_byte("web/a"), None);
+    new.await_finding("CLUSTER_PARTLY_RESTORED.*1 step: volume web/a");
+    new.shell.run(&format!("{RESTORE} --abandon --repo gone"));
+    await_restored(&new);
+    assert_eq!(new.shell.code_of(&format!("{RESTORE} --yes --force")), Some(1));
+    new.await_finding("CLUSTER_PARTLY_RESTORED");
     new.shell.run("tidewater quota clear web/a");
     follow(&new, GUIDE[1], "--yes --force --live");
+    await_restored(&new);
     let found = ["pg/data", "pg/wal", "web/a", "late", "web/gone"].map(|name| new.first_byte(name));
     assert_eq!(found, [Some(7), Some(1), Some(1), Some(1), None]);
     assert_eq!(settings(&new), expected);

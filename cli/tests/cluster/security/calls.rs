@@ -43,7 +43,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&[Role::Admin, Role::Server], "Backups/RecordPolicyBackup"),
     (&[Role::Admin, Role::Program], "Settings/ReportSettings"),
     (&[Role::Admin], "Settings/GetSettings Settings/ListRestored Settings/RecordRestoredVolume"),
-    (&[Role::Admin], "Settings/RestoreSetting Snapshots/CloneSnapshotGroup"),
+    (&[Role::Admin], "Settings/RestoreSetting Settings/RecordUnrestored Snapshots/CloneSnapshotGroup"),
     (&[Role::Admin, Role::Server], "Snapshots/LockGroupRollback Snapshots/FinishGroupRollback"),
     (&[Role::Admin, Role::Server, Role::Viewer], "Snapshots/ListSnapshotGroup"),
     (&Role::ALL, "Jobs/ListLiveSources"),

@@ -12,6 +12,17 @@ use crate::{
     },
 };
 
+/// The lost clusters from which `backup restore --all` has not restored everything in its plan.
+pub(crate) fn partly_restored(state: &ClusterState) -> Vec<Problem> {
+    let problem = |(cluster, steps): (&String, &String)| {
+        (
+            "cluster".to_owned(),
+            format!("the restore of cluster {cluster} has not completed {steps}"),
+        )
+    };
+    state.policies.restored.unrestored.iter().map(problem).collect()
+}
+
 /// Returns a message if the next backup is more than half an interval late. A backup's age counts from its snapshot,
 /// not from its upload.
 fn describe_gap(last: Option<&LastBackup>, expected: Expectation, now_ms: u64) -> Option<String> {

@@ -234,6 +234,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         // The handler does not believe a program that cannot read the settings.
         ("Settings", "ReportSettings") => only(&[Role::Admin, Role::Program]),
         ("Settings", "ListRestored" | "RecordRestoredVolume" | "RestoreSetting") => only(ADMIN),
+        ("Settings", "RecordUnrestored") => only(ADMIN),
 
         ("Snapshots", "CloneSnapshotGroup") => only(ADMIN),
         // The handler counts a snapshot outside a program's grants as missing.

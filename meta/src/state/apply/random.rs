@@ -177,6 +177,10 @@ fn settings_command(name: String, id: u64, kind: u8) -> Command {
     let value = match kind {
         0 => Value::Program { definition: Box::<Definition>::default(), paused: id == 1 },
         1 => Value::VolumePolicy(name.clone()),
+        2 if name == NAMES[0] => {
+            let steps = "volume a".repeat(id as usize % 2);
+            return Command::Settings(Op::RecordUnrestored { cluster, steps });
+        }
         2 => Value::DefaultReplicas(id as u8 * 2),
         _ => {
             let source = Source { cluster, volume_id: id, volume: name };

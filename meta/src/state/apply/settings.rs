@@ -24,7 +24,24 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     match op {
         Op::RecordVolume { volume, source, backup } => record_volume(step, *volume, source, backup),
         Op::Apply { cluster, subject, value } => restore(step, cluster, subject, value),
+        Op::RecordUnrestored { cluster, steps } => record_unrestored(step.state, cluster, steps),
     }
+}
+
+fn record_unrestored(state: &mut ClusterState, cluster: &str, steps: &str) -> Outcome {
+    let rows = &mut state.policies.restored.unrestored;
+    if steps.is_empty() {
+        let ended: Vec<_> = rows.keys().filter(|id| id.starts_with(cluster)).cloned().collect();
+        for id in &ended {
+            rows.remove(id);
+        }
+        return Ok(if ended.is_empty() { Applied::Unchanged } else { Applied::Done });
+    }
+    if !is_name(cluster) {
+        return Err(Rejected::BadName);
+    }
+    let has_changed = rows.set(cluster.to_owned(), Some(steps.to_owned()));
+    Ok(if has_changed { Applied::Done } else { Applied::Unchanged })
 }
 
 /// Records the volume as a promoted standby of its source, so that its backups name that source as their origin.

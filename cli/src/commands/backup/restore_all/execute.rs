@@ -35,6 +35,8 @@ pub(super) async fn run(
     method: Method,
 ) -> Result<(), Failure> {
     let cluster = &context.cluster;
+    // Recorded before any work, so that `health` also reports a command that is killed.
+    cluster.record_unrestored(steps.unrestored()).await?;
     for group in &mut steps.groups {
         let created = Box::pin(create(cluster, repository, address, group, method)).await;
         for step in group {
@@ -123,7 +125,8 @@ async fn record(context: &Context, step: &mut VolumeStep) -> Result<(), Failure>
     Ok(())
 }
 
-/// Applies the settings that are still missing. One that the cluster refuses gets the state `refused`.
+/// Applies the settings that are still missing, and records the steps that remain. A setting that the cluster refuses
+/// gets the state `refused`.
 async fn apply_settings(
     cluster: &Cluster,
     steps: &mut Steps,
@@ -150,7 +153,7 @@ async fn apply_settings(
             Err(error) => row.end(refused, error),
         }
     }
-    Ok(())
+    cluster.record_unrestored(steps.unrestored()).await.map(drop)
 }
 
 fn verdict(steps: &Steps) -> Result<(), Failure> {

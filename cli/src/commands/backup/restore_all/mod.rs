@@ -27,6 +27,7 @@ use crate::{
 /// The options that only `--all` takes.
 #[derive(Debug, clap::Args)]
 #[group(id = "whole-cluster")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Args {
     /// Restore a lost cluster into this one: all its volumes under their names, and then its settings
     #[arg(long, conflicts_with_all = ["backup", "volume", "group", "original_keys", "resume"])]
@@ -43,6 +44,9 @@ pub(super) struct Args {
     /// With --all, proceed although the lost cluster was active minutes ago, or this cluster has other volumes
     #[arg(long, requires = "all")]
     force: bool,
+    /// With --all, restore nothing, and stop `health` from reporting what an earlier run has not restored
+    #[arg(long, requires = "all", conflicts_with_all = ["dry_run", "backup", "volume", "resume"])]
+    abandon: bool,
 }
 
 /// How the volumes are restored.
@@ -59,6 +63,11 @@ pub(super) async fn run(
     method: Method,
 ) -> Result<(), Failure> {
     let cluster = &context.cluster;
+    if args.abandon {
+        let lost = args.from.clone().unwrap_or_default();
+        cluster.record_unrestored(rpc::Unrestored { cluster: lost, steps: String::new() }).await?;
+        return context.output.done();
+    }
     let repository = location.open(false).await?;
     let local = tidewater_backup::records::cluster_id(cluster).await?;
     let lost = Lost::find(&repository, args, &local).await?;

@@ -8,9 +8,13 @@ use tidewater_backup::{
     settings::{Omission, Omitted, Plan, Planned},
 };
 use tidewater_client::rpc;
+use tidewater_proto::units::counted;
 
 use super::{source::Lost, supplies};
 use crate::output::{item, or_dash, time};
+
+/// The unfinished steps that `health` names.
+const STEPS_NAMED: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -160,6 +164,20 @@ impl Steps {
 
     pub(super) fn has(&self, state: State) -> bool {
         self.rows().iter().any(|row| row.state == state)
+    }
+
+    /// Describes the steps that have failed or have yet to run. The cluster watches live restores by itself.
+    pub(super) fn unrestored(&self) -> rpc::Unrestored {
+        let mut rows = self.rows();
+        rows.retain(|row| matches!(row.state, State::Planned | State::Deferred | State::Failed));
+        let name = |row: &Row| format!("{} {}", row.kind, row.name).trim_end().to_owned();
+        let named = rows.iter().take(STEPS_NAMED).map(name).collect::<Vec<_>>().join(", ");
+        let steps = match rows.len() {
+            0 => String::new(),
+            count @ 1..=STEPS_NAMED => format!("{}: {named}", counted(count, "step")),
+            count => format!("{count} steps, starting with {named}"),
+        };
+        rpc::Unrestored { cluster: self.cluster.clone(), steps }
     }
 
     /// Whether the local volume `id` comes from the lost cluster.
