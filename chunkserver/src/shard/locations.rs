@@ -122,7 +122,7 @@ impl Shard {
         for changed in replica.uncommitted().filter_map(|entry| entry.change.extent()) {
             blocks = blocks - BlockSet::within(stored, changed.blocks());
         }
-        let location = self.store.contents.locate(&self.store.reads, id, stored, blocks)?;
+        let location = self.store.contents.locate(&mut self.store.reads, id, stored, blocks)?;
         let device = self.store.contents.store.device(location.device as u16)?;
         let is_protected = snapshot == LIVE || device.pin(location.slot, id);
         is_protected.then_some(rpc::ChunkLocation { chunk, ..location })

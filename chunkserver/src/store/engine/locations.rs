@@ -12,7 +12,7 @@ impl Contents {
     /// The caller must first take the devices' leases. The slot is then released after the lease began, if at all.
     pub(crate) fn locate(
         &self,
-        reads: &Reads,
+        reads: &mut Reads,
         replica: ReplicaId,
         chunk: u32,
         wanted: BlockSet,

@@ -48,6 +48,9 @@ const READING_RECORDS: u64 = 256;
 /// Cached blocks that are freed at a time. Freeing more would delay a client request that arrives meanwhile.
 const SHRINK_BLOCKS: usize = 2_048;
 
+/// The limit on unfinished look-ups that only measure the catalog's latency (INV-BOUND).
+const PROBES_MAX: usize = 32;
+
 /// The state of a shard's reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
@@ -65,6 +68,8 @@ pub(crate) struct Reads {
     locator: Locator,
     /// `None` if no device can use the ring.
     locators: Option<WorkerPool<Locator>>,
+    /// The jobs without blocks that the `locators` have not finished.
+    probes: usize,
     deferred: Arc<Deferred>,
     /// Cache of recently used chunk rows.
     rows: Cache<(ReplicaId, u32), Arc<CachedRow>>,
@@ -113,6 +118,7 @@ impl Reads {
         Ok(Self {
             locators: store.is_fast().then(locators).transpose()?,
             locator,
+            probes: 0,
             deferred,
             pending: HashMap::default(),
             next_read: 0,
@@ -427,7 +433,9 @@ impl Reads {
 
     /// Continues a job whose row another thread has looked up. The caller must then submit the queued reads.
     pub(super) fn located(&mut self, contents: &Contents, located: Located) {
-        if let Err(job) = self.fetch(located) {
+        if located.job.blocks.is_empty() {
+            self.probes -= 1;
+        } else if let Err(job) = self.fetch(located) {
             self.give(contents.device_id(job.replica, job.chunk), job);
         }
     }
@@ -447,8 +455,16 @@ impl Reads {
     }
 
     /// Reads a chunk's row from the catalog, unless that would block the shard's thread for long.
-    pub(super) fn newest_row(&self, replica: ReplicaId, chunk: u32) -> Option<ChunkRow> {
-        self.locator.is_quick(true).then(|| self.locator.read(replica, chunk, None)).flatten()
+    pub(super) fn newest_row(&mut self, replica: ReplicaId, chunk: u32) -> Option<ChunkRow> {
+        if self.locator.is_quick(true) {
+            return self.locator.read(replica, chunk, None);
+        }
+        // Only further look-ups can show that the catalog is quick again, and reads make none while their rows are cached.
+        if let Some(locators) = self.locators.as_mut().filter(|_| self.probes < PROBES_MAX) {
+            self.probes += 1;
+            locators.give(Lookup { job: Job::new(replica, chunk), changed: None });
+        }
+        None
     }
 
     /// Replaces or drops the cached row of a chunk.
@@ -605,8 +621,8 @@ impl Reads {
     }
 
     #[cfg(test)]
-    pub(crate) fn stall_lookups(&self) {
-        self.locator.stall();
+    pub(crate) fn stall_lookups(&self, took: std::time::Duration) {
+        self.locator.stall(took);
     }
 
     /// Total length of the reads in flight.

@@ -86,9 +86,9 @@ impl Locator {
 
     /// Records a stalled look-up, so that the next ones run on threads.
     #[cfg(test)]
-    pub(crate) fn stall(&self) {
+    pub(crate) fn stall(&self, took: Duration) {
         let now = self.store.time.now();
-        self.latency.promptness.record(now, now + Duration::from_secs(1));
+        self.latency.promptness.record(now, now + took);
     }
 
     /// Runs a look-up on the calling thread.

@@ -7,6 +7,7 @@ use tidewater_proto::{
     entry::{Change, Entry, Payload},
     geometry::{CHUNK_BYTES, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, Token, VolumeId},
+    inherited::BlockSet,
 };
 
 use super::driver::{SEGMENT, World, table};
@@ -163,7 +164,7 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
     for is_stalled in [false, true] {
         let mut store = open();
         if is_stalled {
-            store.reads.stall_lookups();
+            store.reads.stall_lookups(Duration::from_secs(1));
         }
         for (at, bytes) in [(0, [1, 3, 4, 0]), (CHUNK_BYTES, [2, 2, 0, 0])] {
             let expected = bytes.map(|byte| [byte; 4096]).concat();
@@ -171,6 +172,40 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
         }
         assert_eq!(store.reads.cached_rows(), 2);
     }
+}
+
+#[tokio::test]
+async fn locations_return_after_a_slow_lookup_without_any_read() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
+    let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
+    let replica = REPLICA;
+    let segment = segment();
+    store.create(replica, segment).expect("created");
+    let entries = [entry(1, 0, CHUNK_BYTES)];
+    let entry = entries[0].clone();
+    let commit = Sequence(0);
+    let last =
+        store.append(Record::Entry { replica, segment, entry, commit, slot: None, block: 0 });
+    durable(&mut store, last).await;
+    store.apply(replica, &entries[0]);
+    let at = entries[0].position;
+    store.freeze(vec![Freeze { replica, at, applied: table(&entries), committed: at.sequence }]);
+    wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
+
+    let is_located = |store: &mut ShardStore| {
+        store.contents.locate(&mut store.reads, replica, 0, BlockSet::ALL).is_some()
+    };
+    // Each quick look-up makes up for 1 ms, so this takes more probes than may be unfinished at once.
+    store.reads.stall_lookups(Duration::from_millis(60));
+    assert!(!is_located(&mut store));
+    let recovered = async {
+        while !is_located(&mut store) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            store.poll(&mut Vec::new());
+        }
+    };
+    tokio::time::timeout(DEADLINE, recovered).await.expect("within the deadline");
 }
 
 #[tokio::test]
