@@ -21,8 +21,11 @@ pub(super) const LEASE_US: u64 = LEASE.as_micros() as u64 * HOLDER_PERCENT / 100
 /// The session asks for a chunk's location only at its second miss, so that a single pass over whole chunks, such as a
 /// backup, asks for none.
 const FIRST_MISSES: u8 = 2;
-/// Further misses after which a chunk is located again, because its written blocks may have been destaged.
+/// Further misses after which a located chunk is located again, because its written blocks may have been destaged. A
+/// chunk that got no location is asked for sooner, whenever its misses have doubled.
 const REPEAT_MISSES: u8 = 32;
+/// After the first misses, a read counts as one more miss for each this many blocks. A large miss costs more than a request.
+const MISS_BLOCKS: usize = 8;
 /// This many unreported reads trigger a request before the next renewal is due. The shard counts them all in one turn.
 const REPORT_READS: usize = 512;
 const SUM_BYTES: usize = size_of::<u64>();
@@ -97,7 +100,7 @@ impl Locations {
         let needed = BlockSet::within(number, extent.blocks());
         let known = self.chunks.get_mut(&number).filter(|chunk| (needed - chunk.blocks).is_empty());
         let Some(chunk) = known else {
-            self.miss(number);
+            self.miss(number, extent.blocks().len());
             return None;
         };
         let lease = self.leases.get(&chunk.device).filter(|lease| now < lease.until)?;
@@ -118,15 +121,17 @@ impl Locations {
         })
     }
 
-    fn miss(&mut self, chunk: u32) {
+    fn miss(&mut self, chunk: u32, blocks: usize) {
         let has_memory = self.memory.available_permits() > 0 || self.chunks.contains_key(&chunk);
         if !has_memory || self.wanted.len() == CHUNKS_MAX {
             return;
         }
         self.misses.resize(self.misses.len().max(chunk as usize + 1), 0);
         let misses = &mut self.misses[chunk as usize];
-        *misses = (*misses + 1) % REPEAT_MISSES;
-        if *misses == FIRST_MISSES {
+        let due = (*misses + 1).next_power_of_two().max(FIRST_MISSES);
+        *misses += if *misses < FIRST_MISSES { 1 } else { 1 + (blocks / MISS_BLOCKS) as u8 };
+        if *misses >= due {
+            *misses = (*misses).min(REPEAT_MISSES);
             self.wanted.insert(chunk);
         }
     }
@@ -221,6 +226,8 @@ impl Locations {
                 _memory: memory,
             };
             self.chunks.insert(chunk, known);
+            self.misses[chunk as usize] = REPEAT_MISSES;
+            self.wanted.remove(&chunk);
         }
     }
 
@@ -260,6 +267,30 @@ mod tests {
         let chunks = locations.ask(0, &[]).chunks.into_iter().map(locate).collect();
         let devices = vec![rpc::DeviceLease { is_complete, ..Default::default() }];
         locations.learn(rpc::LocateReply { source: None, devices, chunks });
+    }
+
+    /// Reads the first chunk, whose requests are lost. Returns the numbers of the reads that caused a request.
+    fn asking_reads(locations: &mut Locations, blocks: u32, reads: u32) -> Vec<u32> {
+        let asks = |_: &u32| {
+            assert_eq!(locations.plan(Extent::of_blocks(0..blocks), 0), None);
+            !locations.ask(0, &[]).chunks.is_empty()
+        };
+        (1..=reads).filter(asks).collect()
+    }
+
+    #[test]
+    fn a_chunk_is_asked_for_again_soon_after_a_failure_or_a_large_miss() {
+        static MEMORY: Semaphore = Semaphore::const_new(1);
+        let new = || Locations::new(0, &MEMORY);
+        assert_eq!(asking_reads(&mut new(), 1, 100), [2, 4, 8, 16, 32, 64, 96]);
+        assert_eq!(asking_reads(&mut new(), 256, 4), [2, 3, 4]);
+
+        let mut locations = new();
+        (0..FIRST_MISSES).for_each(|_| drop(plan(&mut locations, 0)));
+        exchange(&mut locations, true);
+        locations.forget(Extent::of_blocks(0..1));
+        assert_eq!(asking_reads(&mut locations, 1, 64), [32, 64]);
+        assert_eq!(asking_reads(&mut locations, 32, 14), [7, 14]);
     }
 
     #[test]
