@@ -274,6 +274,18 @@ mod tests {
     }
 
     #[test]
+    fn a_durable_file_syncs_its_data_but_not_its_timestamps() -> Result<(), DiskError> {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let disk = RealDisk::open(dir.path())?;
+        disk.create("journal", 4096)?;
+        let file = disk.open("journal", Mode::Durable)?;
+        let flags = rustix::fs::fcntl_getfl(file.direct().expect("a descriptor")).expect("flags");
+        // `O_SYNC` consists of `O_DSYNC` and one further bit.
+        assert_eq!(flags.bits().cast_signed() & libc::O_SYNC, libc::O_DSYNC);
+        Ok(())
+    }
+
+    #[test]
     fn sim_disk_keeps_the_contract() -> Result<(), DiskError> {
         contract(&SimDisk::new(&SimClock::new(1), "disk"))
     }

@@ -26,6 +26,9 @@ const FILL_BYTES: usize = 1 << 20;
 const PIECES_MAX: usize = 1024;
 /// Suffix of a file that is still being created.
 const UNFINISHED: &str = ".new";
+/// `O_DSYNC`. rustix defines `OFlags::DSYNC` as `O_SYNC`, with which a write also waits for the file system to commit the
+/// file's modification time.
+const DATA_SYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
 /// Files in one directory, opened with `O_DIRECT`.
 #[derive(Debug)]
@@ -112,7 +115,7 @@ impl Disk for RealDisk {
         let path = self.dir.join(name);
         let flags = match mode {
             Mode::Direct => OFlags::empty(),
-            Mode::Durable => OFlags::DSYNC,
+            Mode::Durable => DATA_SYNC,
         };
         let mut options = OpenOptions::new();
         options.read(true).write(self.access == Access::ReadWrite);
