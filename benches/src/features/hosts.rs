@@ -136,7 +136,7 @@ fn measure(
     let mut turns = Vec::new();
     for (index, contender) in contenders.iter_mut().enumerate() {
         contender.create_volumes(case)?;
-        Client::with(contender, case, Interface::Nbd, |client| client.fill())?;
+        Client::fill(contender, case)?;
         let interfaces = match contender.cluster() {
             Some(_) => args.interfaces(case),
             None => vec![Interface::Native],

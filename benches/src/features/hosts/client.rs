@@ -77,11 +77,13 @@ impl Client<'_> {
         contender.stop_gateway()
     }
 
-    /// Writes incompressible data to the volumes. The interface must be one that fio drives.
-    pub(super) fn fill(&self) -> anyhow::Result<()> {
-        self.generate(LARGE_WRITES, TIMEOUT, "--time_based=0 --refill_buffers=1")?;
-        self.store.destage()?;
-        self.await_idle(Until::DRAINED)
+    /// Writes incompressible data to the volumes of `case`.
+    pub(super) fn fill(contender: &mut Contender<'_>, case: Case) -> anyhow::Result<()> {
+        Self::with(contender, case, Interface::Nbd, |client| {
+            client.generate(LARGE_WRITES, TIMEOUT, "--time_based=0 --refill_buffers=1")?;
+            client.store.destage()?;
+            client.await_idle(Until::DRAINED)
+        })
     }
 
     /// A peer's client starts anew with each run of fio, so it has nothing to warm up.
