@@ -8,7 +8,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tidewater_proto::{
     entry::Payload,
     geometry::{CHUNK_BYTES, Extent},
-    ids::{ReplicaId, SegmentId},
+    ids::{ReplicaId, SegmentId, VolumeId},
     inherited::BlockSet,
     locations::{CHUNKS_MAX, LEASE, READS_MAX},
     peer::{Action, Refusal, Reply, Request},
@@ -25,6 +25,8 @@ const KNOWN_DEVICES_MAX: usize = 1_024;
 /// A request that waits for its replica's answer.
 pub(super) struct Locating {
     segment: SegmentId,
+    /// The volume that the client's reads are charged to.
+    charged: VolumeId,
     source: rpc::LeaseSource,
     asked: rpc::LocateRequest,
 }
@@ -53,6 +55,7 @@ impl Shard {
         }
         Ok(Locating {
             segment: request.segment,
+            charged: client.origin.charged_volume(request.segment, Kind::Read),
             source: rpc::LeaseSource {
                 run: self.local.run.0,
                 epoch: request.epoch.0,
@@ -94,13 +97,13 @@ impl Shard {
 
     /// Builds the reply. It must run outside any step of the replica, so that the store has all committed entries.
     pub(super) fn finish_locating(&mut self, locating: &Locating) -> Reply {
-        let Locating { segment, source, asked } = locating;
+        let Locating { segment, charged, source, asked } = locating;
         let Some(&replica) = self.replicas.by_segment.get(segment) else {
             return Reply::Refused(Refusal::NotPrimary);
         };
         let lease = |device: &Device| {
             let known = asked.known.iter().find(|known| known.device == u32::from(device.id));
-            device.lease(known.map(|known| known.releases))
+            device.lease(*charged, known.map(|known| known.releases))
         };
         // INV-LOCATION: the leases begin before any row is read.
         let devices: Vec<_> = self.store.contents.devices().iter().filter_map(lease).collect();

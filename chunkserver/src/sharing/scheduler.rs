@@ -35,6 +35,8 @@ pub(crate) enum Direction {
 #[derive(Debug, Default)]
 struct Activity {
     idle_sweeps: u32,
+    /// The sweeps that remain until the volume no longer counts as a reader.
+    read_sweeps: u32,
     /// The volume's weight if it has written, else 0.
     write_weight: u32,
 }
@@ -91,13 +93,22 @@ impl Scheduler {
         self.active.len() > 1
     }
 
+    /// Whether a volume other than `volume` has recently read the device. Writes have their own queue, so only such a volume
+    /// can lose its turn to reads that bypass the server.
+    pub(crate) fn has_other_reader(&self, volume: VolumeId) -> bool {
+        self.active.iter().any(|(&other, activity)| other != volume && activity.read_sweeps > 0)
+    }
+
     /// Marks a volume as active, and returns whether another one is.
     fn contends(&mut self, direction: Direction, demand: Demand) -> bool {
         let activity = self.active.entry(demand.volume).or_default();
         activity.idle_sweeps = 0;
-        if direction == Direction::Write {
-            activity.write_weight = demand.weight;
-            self.last_writer = Some((demand.volume, demand.weight));
+        match direction {
+            Direction::Read => activity.read_sweeps = IDLE_SWEEPS + 1,
+            Direction::Write => {
+                activity.write_weight = demand.weight;
+                self.last_writer = Some((demand.volume, demand.weight));
+            }
         }
         self.active.len() > 1
     }
@@ -115,7 +126,7 @@ impl Scheduler {
         verdict
     }
 
-    /// Whether a read has recently had to wait for its turn. All reads must then pass through the queue.
+    /// Whether a read has recently had to wait for its turn. Competing readers must then use the queue.
     pub(crate) fn has_delayed_reads(&self) -> bool {
         self.delay_sweeps > 0
     }
@@ -160,6 +171,7 @@ impl Scheduler {
         let mut removable = before.saturating_sub(keeps);
         self.active.retain(|_, activity| {
             activity.idle_sweeps = activity.idle_sweeps.saturating_add(1);
+            activity.read_sweeps = activity.read_sweeps.saturating_sub(1);
             let is_removed = activity.idle_sweeps > IDLE_SWEEPS && removable > 0;
             removable -= usize::from(is_removed);
             !is_removed

@@ -212,6 +212,28 @@ fn a_shared_device_is_granted_only_while_no_read_waits_for_its_turn() {
 }
 
 #[test]
+fn a_neighbour_limits_direct_reads_only_while_it_reads() {
+    let (mut net, own, neighbour) = contended(&[LARGE]);
+    store(&mut net, 0, CHUNK_BYTES, 1);
+    // The neighbour stays active, while its first read stops counting.
+    for number in 1..=14 {
+        neighbour.send(&mut net, number, write(0, 512, 1));
+        assert!(matches!(neighbour.replies(&mut net)[..], [Reply::Done(_)]));
+    }
+    for number in 0..200 {
+        own.send(&mut net, number, Action::Read { extent: extent(0, 128 << 10) });
+    }
+    own.replies(&mut net);
+    assert!(net.shard(1).local.counters.sharing.delayed.load(Relaxed) > 0);
+    let reply = locate(&mut net, first_chunk(LIVE));
+    assert!(!reply.devices[0].is_shared && !reply.chunks.is_empty());
+
+    neighbour.send(&mut net, 15, Action::Read { extent: extent(0, 512) });
+    neighbour.replies(&mut net);
+    assert!(locate(&mut net, first_chunk(LIVE)).devices.is_empty(), "INV-FAIR");
+}
+
+#[test]
 fn a_clone_does_not_contend_with_its_own_reads_of_its_parent() {
     let direct = rpc::DirectRead { offset: 0, bytes: BLOCK_BYTES as u32, micros: 90 };
     let report = rpc::LocateRequest { reads: vec![direct], ..Default::default() };

@@ -2,7 +2,10 @@
 
 use std::{os::unix::ffi::OsStrExt as _, time::Duration};
 
-use tidewater_proto::{ids::ReplicaId, rpc};
+use tidewater_proto::{
+    ids::{ReplicaId, VolumeId},
+    rpc,
+};
 
 use super::{Device, DeviceSpec, DiskFile, slot_file::header};
 
@@ -20,9 +23,10 @@ impl Device {
     }
 
     /// Promises that a slot which is released after this call stays unused until the lease ends. The client knows of the
-    /// first `known` releases.
-    pub(crate) fn lease(&self, known: Option<u64>) -> Option<rpc::DeviceLease> {
-        if !self.allows_direct_reads() || self.scheduler.has_delayed_reads() {
+    /// first `known` releases, and its reads are charged to `volume`.
+    pub(crate) fn lease(&self, volume: VolumeId, known: Option<u64>) -> Option<rpc::DeviceLease> {
+        let is_shared = self.scheduler.has_other_reader(volume);
+        if !self.allows_direct_reads() || is_shared && self.scheduler.has_delayed_reads() {
             return None;
         }
         let file = self.file_name.clone()?;
@@ -33,7 +37,7 @@ impl Device {
             releases: renewal.releases,
             is_complete: renewal.released.is_some(),
             released: renewal.released.unwrap_or_default(),
-            is_shared: self.scheduler.is_contended(),
+            is_shared,
         })
     }
 

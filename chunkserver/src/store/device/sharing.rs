@@ -55,6 +55,10 @@ impl SharedScheduler {
         self.lock().scheduler.is_contended()
     }
 
+    pub(super) fn has_other_reader(&self, volume: VolumeId) -> bool {
+        self.lock().scheduler.has_other_reader(volume)
+    }
+
     pub(super) fn has_delayed_reads(&self) -> bool {
         self.lock().scheduler.has_delayed_reads()
     }

@@ -1,11 +1,14 @@
 use std::{sync::Barrier, thread, time::Instant};
 
+use tidewater_proto::ids::VolumeId;
+
 use super::{slot_file::header, *};
 use crate::store::{
     RealTime,
     disk::{RealDisk, SimClock, SimDisk},
 };
 
+const READER: VolumeId = VolumeId(1);
 const PIECE: usize = 64 << 10;
 const MIB: u64 = 1 << 20;
 /// The burst allowance of an idle device, plus rounding.
@@ -353,12 +356,12 @@ fn no_read_bypasses_the_device_limits() {
 fn only_unlimited_flash_in_service_is_read_directly() {
     let open = |tier, limits| open(&SimClock::new(1), tier, limits);
     let delayed = Limits { latency: Duration::from_millis(1), ..Limits::default() };
-    assert!(open(Tier::Hdd, Limits::default()).lease(None).is_none());
-    assert!(open(Tier::Nvme, delayed).lease(None).is_none());
+    assert!(open(Tier::Hdd, Limits::default()).lease(READER, None).is_none());
+    assert!(open(Tier::Nvme, delayed).lease(READER, None).is_none());
     let flash = open(Tier::Ssd, Limits::default());
-    assert!(flash.lease(None).is_some());
+    assert!(flash.lease(READER, None).is_some());
     flash.service.pause("the test pauses it");
-    assert!(flash.lease(None).is_none());
+    assert!(flash.lease(READER, None).is_none());
 }
 
 #[test]
@@ -371,13 +374,13 @@ fn a_full_device_waits_for_the_lease_on_its_last_slot_and_then_grants_no_more() 
         device.time = clock;
         while device.allocate().is_ok() {}
         let leased_until = device.time.now() + tidewater_proto::locations::LEASE;
-        device.lease(None).unwrap();
+        device.lease(READER, None).unwrap();
         release(&device);
         assert_eq!(device.room().0, 1, "the slot counts as free");
         assert_eq!(device.try_allocate(), None, "INV-LOCATION");
         assert_eq!(device.allocate().unwrap(), 3);
         assert!(device.time.now() >= leased_until, "INV-LOCATION");
-        assert!(device.lease(None).is_none());
+        assert!(device.lease(READER, None).is_none());
     }
 }
 
