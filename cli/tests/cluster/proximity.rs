@@ -25,11 +25,15 @@ const SEGMENTS: u64 = 6;
 const SEGMENT: u64 = 4 << 20;
 const LIMIT: Duration = Duration::from_mins(2);
 
-fn start(chunkservers: usize) -> Cluster {
+fn start_with_default_interval(chunkservers: usize) -> Cluster {
     // A stated capacity keeps other tests on the same disk from making the servers look busy.
     let devices = vec![DeviceSpec { iops: Some(50_000), ..DeviceSpec::default() }];
-    let cluster =
-        Cluster::start(ClusterSpec { chunkservers, devices, ..four_servers(SEGMENT) }).unwrap();
+    Cluster::start(ClusterSpec { chunkservers, devices, ..four_servers(SEGMENT).with_planner() })
+        .unwrap()
+}
+
+fn start(chunkservers: usize) -> Cluster {
+    let cluster = start_with_default_interval(chunkservers);
     run(&cluster, "predict set --mode auto --interval 500ms").expect_code(0);
     cluster
 }
@@ -158,7 +162,8 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
 
 #[test]
 fn primaries_start_on_a_writers_host_and_follow_an_attach_without_any_reads() {
-    let mut cluster = start(3);
+    // In a short interval, one slow sync could make h1 look too busy for new primaries.
+    let mut cluster = start_with_default_interval(3);
     let volume =
         cluster.create_volume("shop", SEGMENTS * SEGMENT, 3, rpc::Durability::Sync).unwrap().id;
     let first = open(&cluster, "shop", "h1");
@@ -168,8 +173,14 @@ fn primaries_start_on_a_writers_host_and_follow_an_attach_without_any_reads() {
     leads_all(&cluster, volume, 0).unwrap();
     first.close().unwrap();
 
+    run(&cluster, "predict set --interval 500ms").expect_code(0);
     let second = open(&cluster, "shop", "h2");
-    cluster.await_condition("h2 to lead", LIMIT, |c| leads_all(c, volume, 1)).unwrap();
+    let followed = cluster.await_condition("h2 to lead", LIMIT, |cluster| {
+        // The other segments stay idle.
+        second.write_at(4096, vec![9; 4096]).unwrap();
+        leads_all(cluster, volume, 1)
+    });
+    followed.unwrap();
     read_until(&mut cluster, &second, "the data", |_| Ok(()));
     let decisions =
         cluster.block_on(cluster.control().list_decisions(rpc::Empty {})).unwrap().decisions;

@@ -11,9 +11,9 @@ use crate::{
         roster,
     },
     state::{
-        command::UpdateServer,
+        command::{Active, UpdateServer},
         job::{JobRow, JobSize, Task},
-        migration::{self, Phase, Spec, member_on},
+        migration::{self, Spec, member_on},
         predict::{Recommendation, SegmentMove},
         rows::Tier,
     },
@@ -103,7 +103,7 @@ const OBSTACLES: [Case; 10] = [
         let op = Op::SetFollowing { volume: "v".to_owned(), follows: false, actor: String::new() };
         site.execute(Command::Predict(op));
     }),
-    ("pinned", |site| _ = site.model.log.state.migrations.homes.insert(VOLUME, Home::Anywhere)),
+    ("pinned", |site| site.model.log.state.migrations.homes.insert(VOLUME, Home::Anywhere)),
     ("about to leave", |site| site.announce("v", "host-1")),
     ("a job's writer", |site| site.lock_as("tidewater", "restore")),
     ("a job's writer with a program's certificate", |site| site.lock_as("db", "tidewater:restore")),
@@ -218,15 +218,16 @@ fn no_primary_follows_the_lock_to_an_unverified_replica() {
     let Model { log, overview, now, .. } = &site.model;
     let start = request::plan(&log.state, overview, *now, &asked, &|_| None).unwrap();
     site.execute(Command::Migration(migration::Op::Start(start)));
-    let is_unverified_member = |site: &Site| {
-        let state = &site.model.log.state;
-        let record = state.segment(segment(0)).unwrap();
-        let phase = state.migrations.running.get(&VOLUME).unwrap().phase;
-        record.is_active() && member_on(record, FAST).is_some() && phase <= Phase::Verifying
-    };
-    while !is_unverified_member(&site) {
+    let promoted = (0..100).find_map(|_| {
         site.model.tick();
-    }
+        site.model.records().pop().filter(|record| member_on(record, FAST).is_some())
+    });
+    // Another tick could verify the new member, so only the activation is reported.
+    let record = promoted.unwrap();
+    let reports =
+        vec![Active { segment: record.segment, epoch: record.epoch, token: record.token }];
+    site.execute(Command::ReportActive { server: ServerId(1), reports });
+    assert!(site.model.records()[0].is_active());
 
     // The planner leaves a migrating segment alone, but `apply` must not rely on that.
     let recommendation = Recommendation {
