@@ -17,7 +17,6 @@ use std::{
 };
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tidewater_client::Volume;
 use tidewater_proto::read_ring;
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -68,7 +67,8 @@ impl Reader {
         {
             // The job keeps the loop running after the volume is closed, so that later requests fail and do not hang.
             event_loop.run(async move || {
-                let Err(error) = self.follow_load(volume, runtime).await;
+                let is_busy = move || volume.io_threads().is_some();
+                let Err(error) = self.follow_load(runtime, is_busy).await;
                 tracing::debug!(%error, "FUSE session ended");
             });
             return Ok(());
@@ -83,23 +83,26 @@ impl Reader {
 
     /// Reads on the volume's loop, except while the volume uses I/O threads. Its loop is then the bottleneck, and must
     /// not also copy the data of every write.
-    async fn follow_load(mut self, volume: Volume, runtime: Handle) -> io::Result<Infallible> {
+    async fn follow_load(
+        mut self,
+        runtime: Handle,
+        is_busy: impl Fn() -> bool + Clone + Send + 'static,
+    ) -> io::Result<Infallible> {
         let mut needs_thread = false;
         loop {
             match Registration::new(&self.session.device) {
                 Ok(registration) => {
                     let start = |request: Request| drop(spawn_local(request.answer()));
-                    let is_wanted = || volume.io_threads().is_none();
-                    self.read_on_loop(&registration, start, is_wanted).await?;
+                    self.read_on_loop(&registration, start, || !is_busy()).await?;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot serve the mount on its volume's thread");
                     needs_thread = true;
                 }
             }
-            let volume = volume.clone();
+            let is_busy = is_busy.clone();
             let runtime = runtime.clone();
-            let is_wanted = move || needs_thread || volume.io_threads().is_some();
+            let is_wanted = move || needs_thread || is_busy();
             self =
                 blocking(move || self.read_on_thread(&runtime, is_wanted).map(|()| self)).await?;
         }

@@ -4,8 +4,11 @@ use std::{
     os::fd::AsRawFd as _,
     path::Path,
     process::{Command, Stdio},
-    sync::mpsc::{Receiver, channel},
-    time::Duration,
+    sync::{
+        atomic::{AtomicBool, Ordering::Relaxed},
+        mpsc::{Receiver, channel},
+    },
+    time::{Duration, Instant},
 };
 
 use futures::FutureExt as _;
@@ -76,6 +79,29 @@ fn lookups_and_attributes_are_answered_while_io_waits_and_an_unmount_ends_the_re
     assert!(printed.contains("Input/output error"), "{printed}");
     drop(root);
     let error = ended.recv_timeout(LIMIT).expect("the reader notices the unmount").unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(libc::ENODEV));
+}
+
+#[test]
+fn the_reader_leaves_the_loop_while_the_volume_is_busy_and_then_returns() {
+    static IS_BUSY: AtomicBool = AtomicBool::new(false);
+    static IS_ON_LOOP: AtomicBool = AtomicBool::new(true);
+    let Some((reader, root)) = connect() else { return };
+    let is_busy = || {
+        IS_ON_LOOP.store(thread::current().name() == Some("loop"), Relaxed);
+        IS_BUSY.load(Relaxed)
+    };
+    let ended = on_event_loop(async move || reader.follow_load(Handle::current(), is_busy).await);
+    let began = Instant::now();
+    for is_busy in [true, false, true] {
+        IS_BUSY.store(is_busy, Relaxed);
+        while IS_ON_LOOP.load(Relaxed) == is_busy {
+            assert!(began.elapsed() < LIMIT, "the reader does not move; busy: {is_busy}");
+            statx(&root, "a", AtFlags::STATX_FORCE_SYNC, StatxFlags::SIZE).unwrap();
+        }
+    }
+    drop(root);
+    let Err(error) = ended.recv_timeout(LIMIT).expect("the reader notices the unmount");
     assert_eq!(error.raw_os_error(), Some(libc::ENODEV));
 }
 
