@@ -49,9 +49,9 @@ pub(crate) fn start<F: Future<Output = ()>>(
 /// A thread for sessions, which exits when this value is dropped.
 ///
 /// A session takes its credentials from its thread, so only sessions with the same credentials can share one.
-pub struct EventLoop {
+pub(crate) struct EventLoop {
     credentials: Option<Credentials>,
-    /// Carries one job for each volume, and one for each driver.
+    /// Carries one job for each volume.
     jobs: mpsc::UnboundedSender<Job>,
 }
 
@@ -81,12 +81,12 @@ impl EventLoop {
         Ok(new)
     }
 
-    /// Runs `job` as a local task of the loop, which lasts at least until the job ends. The job must not block.
-    pub fn run<F>(self: Arc<Self>, job: impl FnOnce() -> F + Send + 'static)
+    /// Runs `session` on the loop, which lasts at least until the session ends.
+    pub(crate) fn run<F>(self: Arc<Self>, session: impl FnOnce() -> F + Send + 'static)
     where
         F: Future<Output = ()> + 'static,
     {
         let own = Arc::clone(&self);
-        drop(self.jobs.send(Box::new(move || job().map(move |()| drop(own)).boxed_local())));
+        drop(self.jobs.send(Box::new(move || session().map(move |()| drop(own)).boxed_local())));
     }
 }

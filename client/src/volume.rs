@@ -6,7 +6,7 @@ mod request;
 
 use std::{
     fmt,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
 use tidewater_proto::{rpc::HandoverStage, tls};
@@ -53,8 +53,6 @@ pub struct Volume(Arc<Shared>);
 /// The state of all clones of a handle.
 struct Shared {
     session: SessionView,
-    /// Weak, so that the handle of a closed volume keeps no thread.
-    event_loop: Weak<EventLoop>,
     stats: Arc<VolumeStats>,
     /// One permit for each place in the queue.
     slots: Arc<Semaphore>,
@@ -133,7 +131,6 @@ impl Volume {
         let slots = Arc::new(Semaphore::new(options.io.queue_depth));
         let stats = Arc::new(VolumeStats::default());
         let session_stats = Arc::clone(&stats);
-        let weak_loop = Arc::downgrade(&event_loop);
         event_loop.run(async move || {
             let mut kept = None;
             let open = async {
@@ -152,7 +149,6 @@ impl Volume {
         let unreported_loss = Arc::clone(&session.unreported_loss);
         Ok(Self(Arc::new(Shared {
             session,
-            event_loop: weak_loop,
             stats,
             slots,
             backlog: Arc::new(Semaphore::new(BACKLOG_MAX)),
@@ -243,13 +239,6 @@ impl Volume {
     /// Like [`Self::stats`], for a reader that must not keep the volume open.
     pub(crate) fn shared_stats(&self) -> Arc<VolumeStats> {
         Arc::clone(&self.0.stats)
-    }
-
-    /// Returns the session's event loop, on which a driver can submit operations without waking another thread. Returns
-    /// `None` if the loop has ended with the session.
-    #[doc(hidden)]
-    pub fn event_loop(&self) -> Option<Arc<EventLoop>> {
-        self.0.event_loop.upgrade()
     }
 
     /// Returns the runtime of the [I/O threads](Open::threads) while the volume uses them, so that a driver can copy its

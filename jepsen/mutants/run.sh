@@ -41,7 +41,6 @@ run_tests() {
     tidewater-sim) level=1 targets=(--workspace --test simulation) ;;
     tidewater-jepsen) level=1 targets=(--workspace --test jepsen) ;;
     tidewater-client) level=0 targets=(-p tidewater-client --lib --test client) ;;
-    tidewater-mount) level=0 targets=(-p tidewater-mount --lib) ;;
     *) level=0 targets=(-p tidewater-backup -p tidewater-chunkserver -p tidewater-meta --lib) ;;
   esac
   quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level")

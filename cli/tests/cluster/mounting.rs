@@ -171,14 +171,6 @@ fn await_growth(directory: &str, beyond_mib: u64) {
     grown.unwrap();
 }
 
-fn await_device_size(device: &str, mib: u64) {
-    let size = || match tool::run("blockdev", &["--getsize64", device]) {
-        size if size.trim() == (mib << 20).to_string() => Ok(()),
-        size => Err(size),
-    };
-    wait_until("the device to grow", LIMIT, size).unwrap();
-}
-
 /// Writes and checks a file without the page cache until `stop` is set. Returns its final contents.
 fn exercise(path: &str, seed: u64, stop: &AtomicBool, progress: &AtomicU64) -> Vec<u8> {
     #[repr(align(4096))]
@@ -335,61 +327,6 @@ fn a_mount_spreads_over_threads_and_its_next_server_keeps_their_number() {
     }
 }
 
-/// The bytes that the thread `name` of a process has read from files. Returns `None` until that thread has started.
-fn bytes_read_by(pid: &Value, name: &str) -> Option<u64> {
-    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-    let read = |thread: &fs::DirEntry, file: &str| fs::read_to_string(thread.path().join(file));
-    let thread = threads.find(|thread| read(thread, "comm").is_ok_and(|own| own.trim() == name))?;
-    let counters = read(&thread, "io").ok()?;
-    counters.lines().find_map(|line| line.strip_prefix("rchar: "))?.parse().ok()
-}
-
-#[test]
-fn a_device_grows_and_changes_its_server_while_writes_wait_on_the_volumes_thread() {
-    const DATA_BYTES: usize = 8 << 20;
-    if !is_possible(&["blockdev", "dd"]) || !can_hand_over() {
-        return;
-    }
-    let host = Host::start();
-    host.create("v", 16);
-    host.ok("volume device attach v");
-    let first = host.serving();
-    let device = text(&first["device"]);
-    let mut data = vec![0; DATA_BYTES];
-    StdRng::seed_from_u64(1).fill(&mut data[..]);
-    fs::write(host.path("data"), &data).expect("written");
-    let await_requests = || {
-        host.await_device("the volume's thread to read the writes", |device| {
-            bytes_read_by(&device["serverPid"], "tw-v") >= Some(DATA_BYTES as u64)
-        });
-    };
-
-    let chunkservers = [0, 1, 2].map(Daemon::Chunkserver);
-    for server in chunkservers {
-        host.cluster.pause(server).expect("paused");
-    }
-    let input = format!("if={}", host.path("data"));
-    let output = format!("of={device}");
-    let args = [input.as_str(), output.as_str(), "bs=8M", "oflag=direct", "conv=fsync"];
-    let mut writer = command("dd", &args).spawn().expect("starts");
-    await_requests();
-    // Recent loop drivers ask for the file's attributes when they are resized.
-    host.ok("volume resize v 32MiB");
-    await_device_size(device, 32);
-    host.kill(&first, "serverPid");
-    await_requests();
-    for server in chunkservers {
-        host.cluster.resume(server).expect("resumed");
-    }
-    assert!(tool::finish(&mut writer, "the writes to end", LIMIT).success());
-
-    host.ok("volume device detach v");
-    let cluster = &host.cluster;
-    let reader = cluster.block_on(cluster.control().volume("v").open(Open::read_only()));
-    let found = cluster.block_on(reader.expect("opens").read_at(0, DATA_BYTES as u32));
-    assert!(found.expect("read") == data);
-}
-
 #[test]
 fn a_new_server_never_continues_after_another_writer() {
     if !is_possible(&[]) {
@@ -493,7 +430,11 @@ fn a_raw_device_keeps_its_data_grows_and_is_not_detached_while_in_use() {
     host.run("volume device detach v").expect_code(4);
     host.run("volume unmount ./m").expect_code(3);
     host.ok("volume resize v 256MiB");
-    await_device_size(device, 256);
+    let size = || match tool::run("blockdev", &["--getsize64", device]) {
+        size if size.trim() == (256_u64 << 20).to_string() => Ok(()),
+        size => Err(size),
+    };
+    wait_until("the device to grow", LIMIT, size).unwrap();
     tool::run("umount", &[&host.path("m")]);
     pin("failover", "volume device list", &host.ok("volume device list").json());
     let detached = host.ok(&format!("volume device detach {device}")).json();

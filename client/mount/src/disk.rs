@@ -106,7 +106,7 @@ impl Disk {
     }
 
     /// Returns an errno on failure.
-    pub(crate) async fn submit(&self, io: Io) -> Result<IoDone, i32> {
+    pub(crate) async fn submit(self, io: Io) -> Result<IoDone, i32> {
         self.requests.fetch_add(1, Ordering::Relaxed);
         if let Some(logical) = &self.logical_volume {
             return Box::pin(logical.submit(io, |io| self.submit_to_volume(io))).await;

@@ -3,15 +3,13 @@
 //! The server keeps no state between requests, so another process can continue on the same descriptor. FUSE libraries
 //! cannot do that, because they repeat the handshake. The layouts are those of linux/fuse.h.
 
-mod alarm;
-mod reader;
-
 use std::{
     fs::File,
     hint::black_box,
     io::{self, IoSlice, Read as _, Write as _},
     os::fd::{AsRawFd as _, OwnedFd},
     sync::Arc,
+    thread,
 };
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -22,7 +20,6 @@ use rustix::mount::{
 use tidewater_client::{Io, IoDone, Volume};
 use tokio::{runtime::Handle, sync::watch};
 
-use self::reader::Reader;
 use crate::disk::Disk;
 
 const LOOKUP: u32 = 1;
@@ -60,10 +57,10 @@ const FIRST_FILE: u64 = 2;
 /// Attributes change only with [`Server::resized`].
 const CACHED_SECONDS: u64 = 24 * 3600;
 
-/// Serves one FUSE connection until it ends, even if this value is dropped.
+/// Serves one FUSE connection on a thread of its own.
 pub(crate) struct Server {
     pub(crate) device: Arc<File>,
-    /// Closed when the connection has ended.
+    /// Closed when the thread exits.
     running: watch::Receiver<()>,
 }
 
@@ -106,9 +103,13 @@ impl Server {
     /// Serves each disk as the file of the given name.
     pub(crate) fn start(device: File, files: Vec<(String, Disk)>) -> io::Result<Self> {
         let device = Arc::new(device);
+        let session = Session { device: Arc::clone(&device), files, runtime: Handle::current() };
         let (sender, running) = watch::channel(());
-        let session = Session { device: Arc::clone(&device), files };
-        Reader::new(session, sender).start()?;
+        thread::Builder::new().name("fuse".to_owned()).spawn(move || {
+            let error = session.run();
+            tracing::debug!(%error, "FUSE session ended");
+            drop(sender);
+        })?;
         Ok(Self { device, running })
     }
 
@@ -160,16 +161,28 @@ fn reply(device: &File, unique: u64, result: Result<&[u8], i32>) {
 struct Session {
     device: Arc<File>,
     files: Vec<(String, Disk)>,
+    runtime: Handle,
 }
 
 impl Session {
-    /// The index of the file with this inode.
-    fn file(&self, inode: u64) -> Option<usize> {
-        Some(inode.checked_sub(FIRST_FILE)? as usize).filter(|&index| index < self.files.len())
+    fn run(&self) -> io::Error {
+        // Filling the buffer makes its pages resident; see `send`.
+        let mut buffer = vec![1; WRITE_BYTES_MAX + PAGE_BYTES];
+        loop {
+            match (&*self.device).read(&mut buffer) {
+                Ok(len) => self.handle(&buffer[..len]),
+                // The request was interrupted before it was read.
+                Err(error) if matches!(error.raw_os_error(), Some(libc::EINTR | libc::ENOENT)) => {}
+                Err(error) => return error,
+            }
+        }
     }
 
-    /// Returns an I/O request to the caller. Answers any other at once, even while the volume is unavailable.
-    fn handle(self: &Arc<Self>, request: &[u8]) -> Option<Request> {
+    fn disk(&self, inode: u64) -> Option<&Disk> {
+        Some(&self.files.get(inode.checked_sub(FIRST_FILE)? as usize)?.1)
+    }
+
+    fn handle(&self, request: &[u8]) {
         let mut header = &request[4..];
         let arguments = &request[HEADER_BYTES..];
         let opcode = header.get_u32_ne();
@@ -177,12 +190,10 @@ impl Session {
         let inode = header.get_u64_ne();
         let mut body = Vec::new();
         let result = match opcode {
-            FORGET | BATCH_FORGET | INTERRUPT => return None,
+            FORGET | BATCH_FORGET | INTERRUPT => return,
             READ | WRITE | FSYNC | FALLOCATE => {
-                match (self.file(inode), parse(opcode, arguments)) {
-                    (Some(file), Ok(io)) => {
-                        return Some(Request { session: Arc::clone(self), file, unique, io });
-                    }
+                match (self.disk(inode), parse(opcode, arguments)) {
+                    (Some(disk), Ok(io)) => return self.submit(disk, unique, io),
                     (None, _) => Err(libc::EISDIR),
                     (_, Err(errno)) => Err(errno),
                 }
@@ -217,51 +228,34 @@ impl Session {
             _ => Err(libc::ENOSYS),
         };
         reply(&self.device, unique, result.map(|()| &body[..]));
-        None
     }
 
     fn put_attributes(&self, body: &mut Vec<u8>, inode: u64) {
-        let (size, kind) = self.file(inode).map_or((0, libc::S_IFDIR), |file| {
-            (self.files[file].1.info().size_bytes, libc::S_IFREG)
-        });
+        let (size, kind) = self
+            .disk(inode)
+            .map_or((0, libc::S_IFDIR), |disk| (disk.info().size_bytes, libc::S_IFREG));
         body.extend([inode, size, size / 512, 0, 0, 0].map(u64::to_ne_bytes).as_flattened());
         put_words(body, &[0, 0, 0, kind | 0o700, 1, 0, 0, 0, PAGE_BYTES as u32, 0]);
     }
 
-    /// The volume, unless the connection serves several, a backup or a lost attachment.
-    fn only_volume(&self) -> Option<&Volume> {
-        let [(_, disk)] = &self.files[..] else { return None };
-        disk.volume.as_ref()
-    }
-}
-
-/// An I/O request that the kernel waits for.
-struct Request {
-    session: Arc<Session>,
-    /// An index into the session's files.
-    file: usize,
-    unique: u64,
-    io: Io,
-}
-
-impl Request {
-    /// Returns the I/O threads of a busy volume if this is a read. Its reply copies the data, which they do in parallel.
-    fn io_threads(&self) -> Option<Handle> {
-        let volume = self.session.files[self.file].1.volume.as_ref();
-        volume.filter(|_| matches!(self.io, Io::Read { .. })).and_then(Volume::io_threads).cloned()
-    }
-
-    async fn answer(self) {
-        let Self { session, file, unique, io } = self;
+    /// Runs `io` without blocking the session's thread, so that requests overlap.
+    fn submit(&self, disk: &Disk, unique: u64, io: Io) {
+        let device = Arc::clone(&self.device);
         let mut written = Vec::new();
         if let Io::Write { data, .. } = &io {
             put_words(&mut written, &[data.len() as u32, 0]);
         }
-        match session.files[file].1.submit(io).await {
-            Ok(IoDone::Data(data)) => reply(&session.device, unique, Ok(&data)),
-            Ok(_) => reply(&session.device, unique, Ok(&written)),
-            Err(errno) => reply(&session.device, unique, Err(errno)),
-        }
+        // Answering a read copies its data, which the I/O threads of a busy volume do in parallel.
+        let volume = disk.volume.as_ref().filter(|_| matches!(io, Io::Read { .. }));
+        let runtime = volume.and_then(Volume::io_threads);
+        let disk = disk.clone();
+        runtime.unwrap_or(&self.runtime).spawn(async move {
+            match disk.submit(io).await {
+                Ok(IoDone::Data(data)) => reply(&device, unique, Ok(&data)),
+                Ok(_) => reply(&device, unique, Ok(&written)),
+                Err(errno) => reply(&device, unique, Err(errno)),
+            }
+        });
     }
 }
 

@@ -319,30 +319,6 @@ async fn stuck_volumes_do_not_hold_up_a_volume_that_shares_their_thread() {
 }
 
 #[tokio::test]
-async fn a_driver_on_the_volumes_loop_does_io_and_outlives_the_session() {
-    with_fake(|fake| async move {
-        let volume = fake.open(open().threads(std::num::NonZeroUsize::MIN)).await;
-        let own = volume.clone();
-        let (report, result) = oneshot::channel();
-        volume.event_loop().expect("the session runs").run(async move || {
-            own.write_at(0, vec![7; 4096]).await.expect("written");
-            own.clone().close().await.expect("closed");
-            // A loop without jobs would exit in its next turn.
-            for _ in 0..10 {
-                tokio::task::yield_now().await;
-            }
-            drop(report.send(own.read_at(0, 4096).await));
-        });
-        let late = result.await.expect("the driver still runs");
-        assert_eq!(late.expect_err("the volume is closed").kind, Kind::Closed);
-        while volume.event_loop().is_some() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_full_queue_is_busy_for_try_submit_and_makes_submit_wait() {
     with_fake(|fake| async move {
         let volume = fake.open(open().queue_depth(1)).await;
