@@ -18,19 +18,31 @@ const STALL: Duration = Duration::from_millis(100);
 /// After a stall, a disk is distrusted for this many times the stall's duration.
 const DISTRUST_FACTOR: u32 = 100;
 const DISTRUST_MAX: Duration = Duration::from_mins(10);
+/// An operation that is quicker than this delays other requests no more than a thread hand-off would.
+const INSTANT: Duration = Duration::from_micros(100);
+/// The credit that an instant operation earns. Any other operation costs 1, so a disk stays instant while a quarter of its
+/// operations are. A busy CPU lengthens the others, which says nothing about the disk.
+const INSTANT_CREDIT: u64 = 3;
+const CREDIT_MAX: u64 = 64;
 
 /// The recent latency of one kind of operation on one disk. Concurrent updates may lose a sample.
 #[derive(Debug, Default)]
 pub(crate) struct Promptness {
     excess_us: AtomicU64,
     distrusted_until_us: AtomicU64,
+    credit: AtomicU64,
 }
 
 impl Promptness {
     /// Records an operation that is small enough for the shard's thread.
     pub(super) fn record(&self, began: Duration, ended: Duration) {
+        let took = ended.saturating_sub(began);
+        let credit = self.credit.load(Relaxed);
+        let credit =
+            if took < INSTANT { credit + INSTANT_CREDIT } else { credit.saturating_sub(1) };
+        self.credit.store(credit.min(CREDIT_MAX), Relaxed);
         let before = Duration::from_micros(self.excess_us.load(Relaxed));
-        let excess = (before + ended.saturating_sub(began)).saturating_sub(PROMPT).min(STALL);
+        let excess = (before + took).saturating_sub(PROMPT).min(STALL);
         if excess != before {
             self.excess_us.store(excess.as_micros() as u64, Relaxed);
         }
@@ -49,6 +61,12 @@ impl Promptness {
     pub(super) fn is_prompt(&self, now: Duration) -> bool {
         Duration::from_micros(self.excess_us.load(Relaxed)) <= EXCESS_MAX
             && now >= Duration::from_micros(self.distrusted_until_us.load(Relaxed))
+    }
+
+    /// Whether the disk is usually so quick that waiting for it holds up no other request, as when its syncs are free.
+    /// Whether the thread may wait now still depends on [`is_prompt`](Self::is_prompt).
+    pub(super) fn is_instant(&self) -> bool {
+        self.credit.load(Relaxed) > CREDIT_MAX / 2
     }
 }
 
@@ -81,6 +99,22 @@ mod tests {
         assert_eq!(waited_for([8_000; 1_000]), [8_000]);
         let waited = waited_for([8_000; 1_000].into_iter().chain([200; 200]));
         assert!(waited.len() > 50 && waited[1..].iter().all(|&took| took == 200), "{waited:?}");
+    }
+
+    #[test]
+    fn a_disk_is_instant_while_a_quarter_of_its_operations_are() {
+        let disk = Promptness::default();
+        let is_instant_after = |pattern: &[u64]| {
+            for &took in pattern.iter().cycle().take(1_000) {
+                disk.record(Duration::ZERO, Duration::from_micros(took));
+            }
+            disk.is_instant()
+        };
+        assert!(!disk.is_instant(), "an unknown disk is not trusted");
+        assert!(is_instant_after(&[30, 400, 400]));
+        assert!(!is_instant_after(&[30, 150, 150, 150, 150]));
+        assert!(is_instant_after(&[99]));
+        assert!(!is_instant_after(&[100]));
     }
 
     #[test]

@@ -23,6 +23,7 @@ use crate::store::{
     Record, destage,
     executor::{Inbox, WorkerPool},
     journal::writer::{self, Writer},
+    promptness::Promptness,
 };
 
 /// Position of a journal record in append order.
@@ -36,6 +37,8 @@ pub(crate) struct Journal {
     writer: WorkerPool<Writer>,
     /// See [`Writer::urgent`].
     urgent: Arc<AtomicUsize>,
+    /// The latency of the writer's appends.
+    promptness: Arc<Promptness>,
     inbox: Arc<Inbox<Report>>,
     totals: WriteTotals,
     /// The longest delay of a batch that has not been reported yet.
@@ -51,6 +54,7 @@ impl Journal {
         retention: Retention,
         writer: WorkerPool<Writer>,
         urgent: Arc<AtomicUsize>,
+        promptness: Arc<Promptness>,
         inbox: Arc<Inbox<Report>>,
     ) -> Self {
         let totals = WriteTotals::default();
@@ -58,6 +62,7 @@ impl Journal {
             retention,
             writer,
             urgent,
+            promptness,
             inbox,
             totals,
             longest_delay: Duration::ZERO,
@@ -107,10 +112,10 @@ impl Journal {
         self.writer.give(writer::Job::Append(records));
     }
 
-    /// Starts the queued journal writes. The shard's thread writes small batches itself, except while the disk is slow,
-    /// or while clients are reading: their reads would wait for each sync.
+    /// Starts the queued journal writes. The shard's thread writes small batches itself, except while the disk is slow.
+    /// While clients are reading, it does so only if the disk is instant, because their reads wait for each sync.
     pub(super) fn turn(&mut self, reading_until: Ticket) {
-        if self.retention.last() < reading_until {
+        if self.retention.last() < reading_until && !self.promptness.is_instant() {
             self.writer.hand_over(&self.inbox);
         } else {
             self.writer.turn(&self.inbox);

@@ -160,8 +160,9 @@ impl ShardStore {
         let start_workers = || {
             let name = format!("journal-{shard}");
             let urgent = Arc::clone(&writer.urgent);
+            let promptness = Arc::clone(&writer.promptness);
             let writer = WorkerPool::share(store.execution, &name, writer, &inbox)?;
-            let journal = Journal::new(retention, writer, urgent, inbox.clone());
+            let journal = Journal::new(retention, writer, urgent, promptness, inbox.clone());
             let destaging = Destaging::start(store, shard, mixed, deferred.clone(), &inbox)?;
             let reads = Reads::start(&contents, shard, deferred, &inbox)?;
             let moves = Moves::start(store, shard, &inbox)?;

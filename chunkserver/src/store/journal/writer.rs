@@ -81,7 +81,7 @@ pub(crate) struct Writer {
     not_before: Option<Duration>,
     /// The number of unwritten urgent records, including those that the writer has yet to take.
     pub(crate) urgent: Arc<AtomicUsize>,
-    promptness: Promptness,
+    pub(crate) promptness: Arc<Promptness>,
     probe: bool,
     state: WriterState,
 }
@@ -120,7 +120,7 @@ impl Writer {
             diverted: Vec::new(),
             not_before: None,
             urgent: Arc::default(),
-            promptness: Promptness::default(),
+            promptness: Arc::default(),
             probe: false,
             state: WriterState::Ready,
         }

@@ -1,5 +1,6 @@
 //! Tests of the complete store, mostly on simulated disks against models.
 
+mod appends;
 mod chunk_copies;
 mod copying;
 mod crash;
