@@ -113,7 +113,7 @@ pub(crate) struct FairQueue {
     arrivals: u64,
     waiting: usize,
     in_flight: usize,
-    pub(super) window: Window,
+    window: Window,
 }
 
 impl FairQueue {
