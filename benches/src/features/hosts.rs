@@ -53,7 +53,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Length of each run, at least 100ms
-    #[arg(long, default_value = "400ms")]
+    #[arg(long, default_value = "1s")]
     time: Span,
     /// The `tidewater` binary to measure. The library is always the one in this program [default: `TIDEWATER_BIN`, or
     /// the binary beside this program]
