@@ -10,6 +10,14 @@ pub const WEIGHT_MAX: u32 = 10_000;
 /// The burst of a volume that has none set. It is long enough to make up for late timers.
 pub const BURST_DEFAULT_MS: u64 = 100;
 
+/// Fixed cost of a request, in bytes. Flash takes about as long to start an operation as to move this much.
+const REQUEST_BYTES: u64 = 16 << 10;
+
+/// The cost of a request that moves `bytes`. Volumes share a device's work, measured in this unit, by their weights.
+pub const fn cost(bytes: u64) -> u64 {
+    REQUEST_BYTES + bytes
+}
+
 /// A value that a setting cannot have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {}: {reason}", .setting.name())]

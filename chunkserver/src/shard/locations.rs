@@ -8,7 +8,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tidewater_proto::{
     entry::Payload,
     geometry::{CHUNK_BYTES, Extent},
-    ids::{ReplicaId, SegmentId, VolumeId},
+    ids::{ReplicaId, SegmentId},
     inherited::BlockSet,
     locations::{CHUNKS_MAX, LEASE, READS_MAX},
     peer::{Action, Refusal, Reply, Request},
@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 
 use super::{Client, Shard, stats::usage::Kind};
-use crate::store::Device;
+use crate::{sharing::Applicant, store::Device};
 
 /// Limit on the devices listed in a request. The list may describe another server, so the local device count cannot be the limit.
 const KNOWN_DEVICES_MAX: usize = 1_024;
@@ -25,8 +25,7 @@ const KNOWN_DEVICES_MAX: usize = 1_024;
 /// A request that waits for its replica's answer.
 pub(super) struct Locating {
     segment: SegmentId,
-    /// The volume that the client's reads are charged to.
-    charged: VolumeId,
+    applicant: Applicant,
     source: rpc::LeaseSource,
     asked: rpc::LocateRequest,
 }
@@ -53,9 +52,10 @@ impl Shard {
         if !has_device {
             return Err(Refusal::Invalid);
         }
+        let charged = client.origin.charged_volume(request.segment, Kind::Read);
         Ok(Locating {
             segment: request.segment,
-            charged: client.origin.charged_volume(request.segment, Kind::Read),
+            applicant: self.sharing.applicant(charged, request.op.session, asked.accepts_share),
             source: rpc::LeaseSource {
                 run: self.local.run.0,
                 epoch: request.epoch.0,
@@ -65,7 +65,7 @@ impl Shard {
                 snapshot: asked.snapshot,
                 chunks: asked.chunks.clone(),
                 known: asked.known.clone(),
-                reads: Vec::new(),
+                ..rpc::LocateRequest::default()
             },
         })
     }
@@ -97,13 +97,13 @@ impl Shard {
 
     /// Builds the reply. It must run outside any step of the replica, so that the store has all committed entries.
     pub(super) fn finish_locating(&mut self, locating: &Locating) -> Reply {
-        let Locating { segment, charged, source, asked } = locating;
+        let Locating { segment, applicant, source, asked } = locating;
         let Some(&replica) = self.replicas.by_segment.get(segment) else {
             return Reply::Refused(Refusal::NotPrimary);
         };
         let lease = |device: &Device| {
             let known = asked.known.iter().find(|known| known.device == u32::from(device.id));
-            device.lease(*charged, known.map(|known| known.releases))
+            device.lease(*applicant, known.map(|known| known.releases))
         };
         // INV-LOCATION: the leases begin before any row is read.
         let devices: Vec<_> = self.store.contents.devices().iter().filter_map(lease).collect();

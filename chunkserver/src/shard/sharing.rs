@@ -16,7 +16,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
-    ids::{OpId, ReplicaId, VolumeId},
+    ids::{OpId, ReplicaId, SessionId, VolumeId},
     limits::{WEIGHT_DEFAULT, WEIGHT_MAX},
     peer::{Action, Refusal, Reply, Request},
     rpc::{VolumeShare, VolumeShares},
@@ -29,8 +29,8 @@ use super::{
 use crate::{
     replica::{RequestId, Time},
     sharing::{
-        self, Arrival, ArrivalDecision, Demand, Direction, Grant, Holdings, JournalQueue,
-        Objective, SharedBudget,
+        self, Applicant, Arrival, ArrivalDecision, Demand, Direction, Grant, Holdings,
+        JournalQueue, Objective, SharedBudget,
     },
     store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };
@@ -393,6 +393,19 @@ impl Sharing {
         }
     }
 
+    /// Describes a session that asks for leases, and whose reads are charged to `volume`.
+    pub(super) fn applicant(
+        &self,
+        volume: VolumeId,
+        session: SessionId,
+        accepts_share: Option<bool>,
+    ) -> Applicant {
+        // An SLO is reviewed by the waits at this server, which would not include those for a share.
+        let may_wait = !share_of(&self.shares, volume).is_some_and(has_slo);
+        let accepts_share = accepts_share.map(|accepts| accepts && may_wait);
+        Applicant { volume, session, weight: self.demand(volume, 0).weight, accepts_share }
+    }
+
     /// Charges a read that a local client has made directly.
     pub(super) fn read_directly(
         &self,
@@ -406,7 +419,7 @@ impl Sharing {
         cx.contents.devices()[device].count_direct_read(extent.len(), took);
         if cx.contents.store.config.fair_sharing && !cx.is_alone(device, volume) {
             let demand = self.demand(volume, sharing::cost(extent.len()));
-            cx.schedule(device, |scheduler| scheduler.charge_direct_read(demand));
+            cx.schedule(device, |scheduler| scheduler.charge_direct_read(demand, took));
         }
     }
 

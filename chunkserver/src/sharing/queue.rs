@@ -113,7 +113,7 @@ pub(crate) struct FairQueue {
     arrivals: u64,
     waiting: usize,
     in_flight: usize,
-    window: Window,
+    pub(super) window: Window,
 }
 
 impl FairQueue {

@@ -7,6 +7,7 @@ use tidewater_proto::ids::VolumeId;
 use super::{
     Arrival, ArrivalDecision, BLOCK_COST, Demand,
     queue::FairQueue,
+    readers::{Applicant, Readers, Terms},
     window::{self, Window},
 };
 use crate::replica::Time;
@@ -35,8 +36,6 @@ pub(crate) enum Direction {
 #[derive(Debug, Default)]
 struct Activity {
     idle_sweeps: u32,
-    /// The sweeps that remain until the volume no longer counts as a reader.
-    read_sweeps: u32,
     /// The volume's weight if it has written, else 0.
     write_weight: u32,
 }
@@ -53,8 +52,7 @@ pub(crate) struct Scheduler {
     last_writer: Option<(VolumeId, u32)>,
     /// Total weight of the active writers at the last sweep.
     writers_weight: u32,
-    /// The sweeps that remain until reads no longer count as delayed.
-    delay_sweeps: u32,
+    readers: Readers,
 }
 
 impl Scheduler {
@@ -72,7 +70,7 @@ impl Scheduler {
             swept_at: Time::default(),
             last_writer: None,
             writers_weight: 0,
-            delay_sweeps: 0,
+            readers: Readers::default(),
         }
     }
 
@@ -93,49 +91,41 @@ impl Scheduler {
         self.active.len() > 1
     }
 
-    /// Whether a volume other than `volume` has recently read the device. Writes have their own queue, so only such a volume
-    /// can lose its turn to reads that bypass the server.
-    pub(crate) fn has_other_reader(&self, volume: VolumeId) -> bool {
-        self.active.iter().any(|(&other, activity)| other != volume && activity.read_sweeps > 0)
-    }
-
     /// Marks a volume as active, and returns whether another one is.
     fn contends(&mut self, direction: Direction, demand: Demand) -> bool {
         let activity = self.active.entry(demand.volume).or_default();
         activity.idle_sweeps = 0;
-        match direction {
-            Direction::Read => activity.read_sweeps = IDLE_SWEEPS + 1,
-            Direction::Write => {
-                activity.write_weight = demand.weight;
-                self.last_writer = Some((demand.volume, demand.weight));
-            }
+        if direction == Direction::Write {
+            activity.write_weight = demand.weight;
+            self.last_writer = Some((demand.volume, demand.weight));
         }
         self.active.len() > 1
     }
 
     pub(crate) fn submit(&mut self, direction: Direction, arrival: Arrival) -> ArrivalDecision {
-        if !self.contends(direction, arrival.demand) {
-            return ArrivalDecision::Uncontended;
-        }
-        let verdict = self.queue(direction).submit(arrival);
-        if direction == Direction::Read
-            && matches!(verdict, ArrivalDecision::Wait | ArrivalDecision::Refuse)
-        {
-            self.delay_sweeps = IDLE_SWEEPS;
+        let verdict = if self.contends(direction, arrival.demand) {
+            self.queue(direction).submit(arrival)
+        } else {
+            ArrivalDecision::Uncontended
+        };
+        if direction == Direction::Read {
+            let is_delayed = matches!(verdict, ArrivalDecision::Wait | ArrivalDecision::Refuse);
+            self.readers.count_queued(arrival.demand, is_delayed);
         }
         verdict
     }
 
-    /// Whether a read has recently had to wait for its turn. Competing readers must then use the queue.
-    pub(crate) fn has_delayed_reads(&self) -> bool {
-        self.delay_sweeps > 0
+    /// Decides how many direct reads a session may have in flight during its next lease.
+    pub(crate) fn direct_terms(&mut self, applicant: Applicant) -> Terms {
+        self.readers.terms(applicant, self.reads.window.size())
     }
 
     /// Charges a read that has bypassed the server.
-    pub(crate) fn charge_direct_read(&mut self, demand: Demand) {
+    pub(crate) fn charge_direct_read(&mut self, demand: Demand, took: Duration) {
         if self.contends(Direction::Read, demand) {
             self.reads.charge(demand);
         }
+        self.readers.count_direct(demand, took);
     }
 
     /// Charges a write that another server's primary has admitted.
@@ -156,13 +146,13 @@ impl Scheduler {
 
     /// Runs the timers. Every shard must call this on each of its ticks.
     pub(crate) fn tick(&mut self, shard: usize, now: Time) {
+        self.readers.tick(now, &mut self.reads.window);
         self.reads.tick(shard, now);
         self.writes.tick(shard, now);
         if now.since(self.swept_at) < SWEEP_INTERVAL {
             return;
         }
         self.swept_at = now;
-        self.delay_sweeps = self.delay_sweeps.saturating_sub(1);
         self.reads.forget_idle();
         self.writes.forget_idle();
         let before = self.active.len();
@@ -171,7 +161,6 @@ impl Scheduler {
         let mut removable = before.saturating_sub(keeps);
         self.active.retain(|_, activity| {
             activity.idle_sweeps = activity.idle_sweeps.saturating_add(1);
-            activity.read_sweeps = activity.read_sweeps.saturating_sub(1);
             let is_removed = activity.idle_sweeps > IDLE_SWEEPS && removable > 0;
             removable -= usize::from(is_removed);
             !is_removed

@@ -14,6 +14,8 @@ const SIZE_MAX: usize = 4_096;
 /// A sample lasts at least this long. On a slow device, it continues until it has enough requests or is too old.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(5);
+/// Clients learn of a new size, and report their direct reads, up to 100 ms late. A shorter sample would blur a trial.
+const HELD_BACK_SAMPLE_MIN: Duration = Duration::from_secs(1);
 /// Requests tend to complete a window at a time, so a sample of fewer windows would be too coarse.
 const SAMPLE_WINDOWS: usize = 12;
 /// The ratios of throughput at which a larger and a smaller window are kept. The gap prevents oscillation.
@@ -34,6 +36,8 @@ struct Sample {
     peak: usize,
     /// A shard was short of room, so the window did not determine the throughput.
     was_blocked: bool,
+    /// Direct reads have filled the window, and further ones have waited in their clients.
+    was_held_back: bool,
 }
 
 /// The size and throughput before a trial.
@@ -77,6 +81,13 @@ impl Window {
         self.sample.was_blocked |= is_blocked;
     }
 
+    /// Records that direct reads fill the window.
+    pub(super) fn note_held_back(&mut self) {
+        self.sample.was_held_back = true;
+        self.size = self.size.max(self.initial);
+        self.started(self.size);
+    }
+
     pub(super) fn started(&mut self, in_flight: usize) {
         self.sample.peak = self.sample.peak.max(in_flight);
     }
@@ -89,7 +100,8 @@ impl Window {
     pub(super) fn tick(&mut self, now: Time) {
         let elapsed = now.since(self.sampled_at);
         let has_enough = self.sample.served >= SAMPLE_WINDOWS * self.size;
-        if elapsed < if has_enough { SAMPLE_MIN } else { SAMPLE_MAX } {
+        let shortest = if self.sample.was_held_back { HELD_BACK_SAMPLE_MIN } else { SAMPLE_MIN };
+        if elapsed < if has_enough { shortest } else { SAMPLE_MAX } {
             return;
         }
         self.sampled_at = now;
@@ -97,37 +109,39 @@ impl Window {
         let trial = self.trial.take();
         let rate = sample.cost as f64 / elapsed.as_secs_f64();
         let settled = trial.map_or(self.size, |baseline| baseline.size);
+        // Each direct reader may have one read in flight, so the shares of a small window could not follow the weights.
+        let smallest = if sample.was_held_back { self.initial } else { SIZE_MIN };
         if sample.was_blocked {
             // Destaging sets the pace. Between its rounds a larger window is faster, but only until the next block.
             self.size = (settled * 2 / 3).max(settled.min(self.initial));
             self.pause = BLOCKED_PAUSE;
-        } else if 2 * sample.crowded <= sample.arrivals {
+        } else if 2 * sample.crowded <= sample.arrivals && !sample.was_held_back {
             // Any size serves a light load, and a small one would be slow to open for the next heavy load.
             self.size = settled.max(self.initial);
             self.grows = true;
             self.pause = 0;
             self.last_pause = 0;
         } else if let Some(baseline) = trial {
-            self.end_trial(baseline, sample.peak, rate);
+            self.end_trial(baseline, sample.peak, rate, smallest);
         } else if self.pause > 0 {
             self.pause -= 1;
         } else {
-            self.begin_trial(sample.peak, rate);
+            self.begin_trial(sample.peak, rate, smallest);
         }
     }
 
-    fn begin_trial(&mut self, peak: usize, rate: f64) {
+    fn begin_trial(&mut self, peak: usize, rate: f64, smallest: usize) {
         let was_full = peak >= self.size;
-        self.grows = was_full && (self.grows || self.size == SIZE_MIN) && self.size < SIZE_MAX;
+        self.grows = was_full && (self.grows || self.size <= smallest) && self.size < SIZE_MAX;
         let size = if self.grows { self.size * 3 / 2 } else { self.size.min(peak) * 2 / 3 };
         self.trial = Some(Baseline { size: self.size, rate });
-        self.size = size.clamp(SIZE_MIN, SIZE_MAX);
+        self.size = size.clamp(smallest, SIZE_MAX);
     }
 
-    fn end_trial(&mut self, baseline: Baseline, peak: usize, rate: f64) {
+    fn end_trial(&mut self, baseline: Baseline, peak: usize, rate: f64, smallest: usize) {
         if rate >= baseline.rate * if self.grows { KEEP_LARGER } else { KEEP_SMALLER } {
             self.last_pause = 0;
-            return self.begin_trial(peak, rate);
+            return self.begin_trial(peak, rate, smallest);
         }
         self.size = baseline.size;
         self.grows = !self.grows;

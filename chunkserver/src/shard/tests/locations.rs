@@ -18,6 +18,7 @@ use super::{
     net::{Net, SEGMENT, extent},
     sharing::{NEIGHBOUR, Session, contended, write},
 };
+use crate::shard::ShardCommand;
 
 const LARGE: u64 = 256 << 20;
 const SNAPSHOT: u64 = 7;
@@ -209,6 +210,30 @@ fn a_shared_device_is_granted_only_while_no_read_waits_for_its_turn() {
     assert!(reply.devices.is_empty() && reply.chunks.is_empty());
     net.run_for(Duration::from_secs(7));
     assert!(!locate(&mut net, first_chunk(LIVE)).devices[0].is_shared);
+}
+
+#[test]
+fn a_volume_whose_reads_have_waited_gets_a_share_if_it_accepts_one_and_has_no_slo() {
+    let (mut net, own, _) = contended(&[LARGE]);
+    store(&mut net, 0, CHUNK_BYTES, 1);
+    for number in 0..200 {
+        own.send(&mut net, number, Action::Read { extent: extent(0, 128 << 10) });
+    }
+    own.replies(&mut net);
+    let granted_reads = |net: &mut Net, accepts| {
+        let request = rpc::LocateRequest { accepts_share: Some(accepts), ..first_chunk(LIVE) };
+        let reply = locate(net, request);
+        assert!(reply.devices[0].is_shared && !reply.chunks.is_empty());
+        reply.devices[0].share.expect("reads have waited").reads
+    };
+    assert_eq!(granted_reads(&mut net, false), 0);
+    assert!(granted_reads(&mut net, true) > 0);
+
+    let volume = SEGMENT.volume.0;
+    let slo = rpc::VolumeShare { volume, weight: 100, p99_us: Some(1_000), ..Default::default() };
+    let shares = rpc::VolumeShares { version: 1, volumes: vec![slo] };
+    net.shard(1).command(ShardCommand::Shares(shares.into()));
+    assert_eq!(granted_reads(&mut net, true), 0);
 }
 
 #[test]

@@ -2,12 +2,10 @@
 
 use std::{os::unix::ffi::OsStrExt as _, time::Duration};
 
-use tidewater_proto::{
-    ids::{ReplicaId, VolumeId},
-    rpc,
-};
+use tidewater_proto::{ids::ReplicaId, rpc};
 
 use super::{Device, DeviceSpec, DiskFile, slot_file::header};
+use crate::sharing::{Applicant, Terms};
 
 /// The name by which a client opens and recognises a slot file.
 pub(super) fn file_name(file: &dyn DiskFile, spec: &DeviceSpec<'_>) -> Option<rpc::SlotFileName> {
@@ -23,12 +21,21 @@ impl Device {
     }
 
     /// Promises that a slot which is released after this call stays unused until the lease ends. The client knows of the
-    /// first `known` releases, and its reads are charged to `volume`.
-    pub(crate) fn lease(&self, volume: VolumeId, known: Option<u64>) -> Option<rpc::DeviceLease> {
-        let is_shared = self.scheduler.has_other_reader(volume);
-        if !self.allows_direct_reads() || is_shared && self.scheduler.has_delayed_reads() {
+    /// first `known` releases.
+    pub(crate) fn lease(
+        &self,
+        applicant: Applicant,
+        known: Option<u64>,
+    ) -> Option<rpc::DeviceLease> {
+        if !self.allows_direct_reads() {
             return None;
         }
+        let (is_shared, share) = match self.scheduler.direct_terms(applicant) {
+            Terms::Unlimited => (false, None),
+            Terms::Few => (true, None),
+            Terms::Share(share) => (true, Some(share)),
+            Terms::Refused => return None,
+        };
         let file = self.file_name.clone()?;
         let renewal = self.slots().quarantine.renew(self.time.now(), known)?;
         Some(rpc::DeviceLease {
@@ -38,6 +45,7 @@ impl Device {
             is_complete: renewal.released.is_some(),
             released: renewal.released.unwrap_or_default(),
             is_shared,
+            share,
         })
     }
 

@@ -11,7 +11,7 @@ use std::{
 use tidewater_proto::ids::VolumeId;
 use tokio::sync::Notify;
 
-use crate::sharing::{Direction, Scheduler};
+use crate::sharing::{Applicant, Direction, Scheduler, Terms};
 
 /// No volume has this id.
 const NO_VOLUME: u64 = 0;
@@ -55,12 +55,8 @@ impl SharedScheduler {
         self.lock().scheduler.is_contended()
     }
 
-    pub(super) fn has_other_reader(&self, volume: VolumeId) -> bool {
-        self.lock().scheduler.has_other_reader(volume)
-    }
-
-    pub(super) fn has_delayed_reads(&self) -> bool {
-        self.lock().scheduler.has_delayed_reads()
+    pub(super) fn direct_terms(&self, applicant: Applicant) -> Terms {
+        self.lock().scheduler.direct_terms(applicant)
     }
 
     /// Runs `change`, then wakes a shard that can start a request. The `caller` shard is not woken, and must check the

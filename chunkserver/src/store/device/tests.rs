@@ -1,14 +1,18 @@
 use std::{sync::Barrier, thread, time::Instant};
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{slot_file::header, *};
-use crate::store::{
-    RealTime,
-    disk::{RealDisk, SimClock, SimDisk},
+use crate::{
+    sharing::Applicant,
+    store::{
+        RealTime,
+        disk::{RealDisk, SimClock, SimDisk},
+    },
 };
 
-const READER: VolumeId = VolumeId(1);
+const READER: Applicant =
+    Applicant { volume: VolumeId(1), session: SessionId(1), weight: 100, accepts_share: None };
 const PIECE: usize = 64 << 10;
 const MIB: u64 = 1 << 20;
 /// The burst allowance of an idle device, plus rounding.

@@ -45,6 +45,7 @@ struct Lease {
     releases: u64,
     until: BootTime,
     is_shared: bool,
+    share: Option<rpc::ReadShare>,
 }
 
 /// The instructions for one direct read.
@@ -58,6 +59,7 @@ pub(super) struct ReadPlan {
     /// The read is void unless it ends before this time. A renewal does not extend it, since it may revoke the location.
     pub(super) until: BootTime,
     pub(super) is_shared: bool,
+    pub(super) share: Option<rpc::ReadShare>,
     /// The range in the replica, which receives the read's heat.
     pub(super) stored: Extent,
 }
@@ -117,6 +119,7 @@ impl Locations {
             sums: chunk.sums.slice(first * SUM_BYTES..(first + extent.blocks().len()) * SUM_BYTES),
             until: lease.until,
             is_shared: lease.is_shared,
+            share: lease.share,
             stored: Extent::stored(stored_at, extent.len()).ok()?,
         })
     }
@@ -180,6 +183,7 @@ impl Locations {
             chunks: self.asking.keys().copied().collect(),
             known: self.leases.iter().map(known).collect(),
             reads: self.unreported.drain(..reported).collect(),
+            ..rpc::LocateRequest::default()
         }
     }
 
@@ -199,7 +203,7 @@ impl Locations {
                 self.retain(|chunk| chunk.device != device || is_valid(chunk.slot));
             }
             let until = self.asked_at + LEASE_US;
-            self.leases.insert(device, Lease { releases, until, is_shared });
+            self.leases.insert(device, Lease { releases, until, is_shared, share: lease.share });
         }
         for location in reply.chunks {
             self.insert(location);

@@ -4,11 +4,13 @@
 //! | --- | --- |
 //! | `locations` | the pure state of one segment: locations, checksums and leases |
 //! | `renewal` | the background task that talks to the primaries, and opens and closes files |
+//! | `gate` | the reads that wait for the session's share of a device |
 //! | `disks`, `ring` | the slot files and their reads |
 //!
 //! No read waits for a location or a lease. Whenever one is missing or a direct read fails, the router asks the primary.
 
 mod disks;
+mod gate;
 mod locations;
 mod renewal;
 mod ring;
@@ -24,6 +26,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     geometry::{BLOCK_BYTES, Extent},
+    limits::cost,
     peer::Action as Ask,
     rpc,
     snapshot::{LIVE, id_at},
@@ -36,8 +39,11 @@ use tokio::{
 pub(super) use self::disks::HostDisks;
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
 pub use self::disks::{Disks, SlotFile};
-use self::locations::{Locations, ReadPlan};
 pub(super) use self::renewal::renew_leases;
+use self::{
+    gate::Gate,
+    locations::{Locations, ReadPlan},
+};
 use super::{
     absent::BootTime,
     dial::Dial,
@@ -58,15 +64,26 @@ const PERIOD_US: u64 = 100_000;
 const DEADLINE: Duration = Duration::from_millis(200);
 /// The time without direct reads of a segment after a failure, or after the primary has granted nothing.
 const PAUSE_US: u64 = 2_000_000;
-/// Limits on the number and size of the concurrent direct reads that bypass the fair queue of a shared device.
+/// The direct reads that a session without a share may have in flight on a shared device.
 const SHARED_READS_MAX: usize = 4;
+/// The largest direct read of a shared device. One read may exceed a share, so a larger one could take another volume's part.
 const SHARED_BYTES_MAX: u64 = 64 << 10;
+/// The time after which a read that waits for the session's share goes to the primary instead.
+const SHARE_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The part of its reads that a session must be able to make directly, to accept a share. A share does not limit the others.
+const LOCATED_PERCENT_MIN: u64 = 75;
+
+/// A slot file, which all of the session's segments on its device use.
+struct OpenDevice {
+    file: Rc<dyn SlotFile>,
+    gate: Gate,
+}
 
 /// A segment with a local primary that has recently been busy.
 struct Segment {
     locations: RefCell<Locations>,
     /// The open slot files, by device.
-    files: RefCell<BTreeMap<u32, Rc<dyn SlotFile>>>,
+    files: RefCell<BTreeMap<u32, Rc<OpenDevice>>>,
     paused_until: Cell<BootTime>,
     /// Wakes the segment's renewal task, so that it sends a request to the primary.
     due: Notify,
@@ -89,13 +106,20 @@ impl Segment {
 struct Activity {
     since: BootTime,
     reads: BTreeMap<u32, u32>,
+    /// The reads that were direct, or that a share would have made direct.
+    located: u64,
+    /// Whether the previous period reached [`LOCATED_PERCENT_MIN`].
+    is_mostly_located: bool,
 }
 
 impl Activity {
     /// Counts a read, and returns whether it has made its segment busy.
     fn count(&mut self, segment: u32, now: BootTime) -> bool {
         if now >= self.since + PERIOD_US {
+            let reads: u64 = self.reads.values().copied().map(u64::from).sum();
+            self.is_mostly_located = reads > 0 && self.located * 100 >= reads * LOCATED_PERCENT_MIN;
             self.since = now;
+            self.located = 0;
             self.reads.clear();
         }
         let reads = self.reads.entry(segment).or_default();
@@ -145,7 +169,7 @@ impl Drop for Change<'_> {
 /// A read that has a location and a lease.
 pub(super) struct Located<'a> {
     segment: Rc<Segment>,
-    file: Rc<dyn SlotFile>,
+    device: Rc<OpenDevice>,
     extent: Extent,
     plan: ReadPlan,
     began: BootTime,
@@ -214,10 +238,14 @@ impl Direct {
         if is_due || segment.locations.borrow().has_full_request() {
             segment.due.notify_one();
         }
-        let is_light = self.reads.len() < SHARED_READS_MAX && extent.len() <= SHARED_BYTES_MAX;
-        let plan = plan.filter(|plan| is_light || !plan.is_shared)?;
-        let file = Rc::clone(segment.files.borrow().get(&plan.device)?);
-        Some(Located { segment, file, extent, plan, began: now, _listed: self.reads.insert(()) })
+        let plan = plan.filter(|plan| !plan.is_shared || extent.len() <= SHARED_BYTES_MAX)?;
+        self.activity.borrow_mut().located += 1;
+        let is_allowed = match plan.share {
+            Some(share) => share.reads > 0,
+            None => !plan.is_shared || self.reads.len() < SHARED_READS_MAX,
+        };
+        let device = Rc::clone(segment.files.borrow().get(&plan.device).filter(|_| is_allowed)?);
+        Some(Located { segment, device, extent, plan, began: now, _listed: self.reads.insert(()) })
     }
 
     fn add(&self, index: u32, snapshot: u64) {
@@ -248,9 +276,20 @@ fn is_holder<D: Dial>(router: &Router<D>) -> bool {
 impl Located<'_> {
     /// Reads and verifies the data. Returns `None` if the primary must be asked instead.
     pub(super) async fn read<D: Dial>(self, router: &Router<D>) -> Option<Payload> {
-        let Self { segment, file, extent, plan, began, .. } = &self;
+        let Self { segment, device, extent, plan, .. } = &self;
+        let mut began = self.began;
+        let mut place = None;
+        if let Some(share) = plan.share {
+            let entering = device.gate.enter(share, cost(extent.len()));
+            place = Some(timeout(SHARE_WAIT_MAX, entering).await.ok()?);
+            began = router.map.now();
+            if began >= plan.until || began < segment.paused_until.get() {
+                return None;
+            }
+        }
         let blocks = Extent::of_blocks(extent.blocks());
-        let result = timeout(DEADLINE, file.read(plan.offset, blocks.len() as usize)).await;
+        let result = timeout(DEADLINE, device.file.read(plan.offset, blocks.len() as usize)).await;
+        drop(place);
         let now = router.map.now();
         let data = match result.map_err(io::Error::from).flatten() {
             Ok(data) => data,

@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Direct, PAUSE_US, PERIOD_US, Segment, SlotFile};
+use super::{Direct, Gate, OpenDevice, PAUSE_US, PERIOD_US, Segment};
 use crate::session::{dial::Dial, router::Router};
 
 /// Locations that go unused for this time are dropped, and so is the state of a segment that has not been busy.
@@ -30,7 +30,7 @@ const REOPEN_PAUSE: Duration = Duration::from_mins(1);
 
 enum FileState {
     /// The file closes when no segment has a lease on it.
-    Open(Weak<dyn SlotFile>),
+    Open(Weak<OpenDevice>),
     FailedAt(Instant),
 }
 
@@ -90,7 +90,8 @@ impl<D: Dial> Renewer<'_, D> {
     async fn ask(&self, index: u32, segment: &Segment) -> Option<Reply> {
         let changes = self.direct.changes.to_vec().into_iter();
         let in_flight: Vec<_> = changes.filter(|(of, _)| *of == index).map(|(_, at)| at).collect();
-        let request = segment.locations.borrow_mut().ask(self.router.map.now(), &in_flight);
+        let mut request = segment.locations.borrow_mut().ask(self.router.map.now(), &in_flight);
+        request.accepts_share = Some(self.direct.activity.borrow().is_mostly_located);
         self.router.ask_local_primary(index, Ask::Locate(Box::new(request))).await
     }
 
@@ -116,7 +117,7 @@ impl<D: Dial> Renewer<'_, D> {
         segment.locations.borrow_mut().learn(reply);
     }
 
-    async fn open(&self, name: rpc::SlotFileName) -> Option<Rc<dyn SlotFile>> {
+    async fn open(&self, name: rpc::SlotFileName) -> Option<Rc<OpenDevice>> {
         let mut files = self.files.lock().await;
         match files.get(&name.header) {
             Some(FileState::Open(file)) if file.strong_count() > 0 => return file.upgrade(),
@@ -126,6 +127,7 @@ impl<D: Dial> Renewer<'_, D> {
         let opened = timeout(OPEN_TIMEOUT, self.direct.disks.open(name.clone())).await;
         match opened.map_err(io::Error::from).flatten() {
             Ok(file) => {
+                let file = Rc::new(OpenDevice { file, gate: Gate::default() });
                 files.insert(name.header, FileState::Open(Rc::downgrade(&file)));
                 Some(file)
             }

@@ -8,6 +8,7 @@ use tidewater_proto::{
     geometry::{CHUNK_BYTES, Extent},
     header::FEATURE_LOCATE,
     inherited::BlockSet,
+    limits::cost,
     locations::LEASE,
     peer::{self, Action, Reply},
 };
@@ -26,6 +27,8 @@ struct FakeSlots {
     released: Vec<u32>,
     run: u64,
     is_shared: bool,
+    share: Option<rpc::ReadShare>,
+    accepts_share: Option<bool>,
     is_denied: bool,
     grants_nothing: bool,
     disk_delay: Duration,
@@ -143,6 +146,7 @@ impl Machine {
         };
         let mut state = self.state();
         state.reported_reads += asked.reads.len();
+        state.accepts_share = asked.accepts_share;
         let source = Some(rpc::LeaseSource { run: state.run, ..Default::default() });
         let mut reply = rpc::LocateReply { source, ..Default::default() };
         let known = asked.known.first().map_or(0, |known| known.releases as usize);
@@ -151,6 +155,7 @@ impl Machine {
             released: state.released[known..].to_vec(),
             is_complete: true,
             is_shared: state.is_shared,
+            share: state.share,
             ..Default::default()
         }));
         if asked.chunks.contains(&0) {
@@ -314,6 +319,52 @@ async fn only_a_few_reads_bypass_the_queue_of_a_shared_device() {
         join_all((0..32).map(|_| read(&volume, 0))).await;
         assert_eq!(machine.state().direct_reads.len(), direct);
     }
+}
+
+async fn reading_under(share: rpc::ReadShare) -> (Machine, LocalVolume<SimNet>) {
+    let (machine, volume) = reading_directly().await;
+    machine.state().is_shared = true;
+    machine.state().share = Some(share);
+    assert_eq!(machine.keep_reading(&volume, LEASE).await, share.reads > 0);
+    machine.state().direct_reads.clear();
+    machine.state().primary_reads = 0;
+    (machine, volume)
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn reads_beyond_the_share_wait_and_stay_direct() {
+    for (reads, cost, in_flight) in [(8, u64::MAX, 8), (32, 6 * cost(4096), 6), (32, 0, 1)] {
+        let (machine, volume) = reading_under(rpc::ReadShare { reads, cost }).await;
+        machine.state().disk_delay = 4 * MS;
+        let observer = async {
+            sleep(2 * MS).await;
+            assert_eq!(machine.state().direct_reads.len(), in_flight, "INV-FAIR");
+        };
+        futures::join!(join_all((0..12).map(|_| read(&volume, 0))), observer);
+        let state = machine.state();
+        assert_eq!((state.direct_reads.len(), state.primary_reads), (12, 0));
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_read_that_waits_long_for_the_share_goes_to_the_primary() {
+    let (machine, volume) = reading_under(rpc::ReadShare { reads: 1, cost: 0 }).await;
+    machine.state().disk_delay = Duration::from_hours(1);
+    join_all((0..3).map(|_| read(&volume, 0))).await;
+    let state = machine.state();
+    assert_eq!((state.direct_reads.len(), state.primary_reads), (1, 3));
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_session_accepts_a_share_only_while_most_of_its_reads_have_locations() {
+    let (machine, volume) = reading_under(rpc::ReadShare::default()).await;
+    assert_eq!(machine.state().accepts_share, Some(true), "although no read is direct");
+    for _ in 0..300 {
+        read(&volume, 0).await;
+        read(&volume, CHUNK_BYTES).await;
+        sleep(MS).await;
+    }
+    assert_eq!(machine.state().accepts_share, Some(false));
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
