@@ -375,6 +375,18 @@ impl Snapshots {
 
     /// Serves a request as soon as the segment's state machine allows it.
     pub(super) fn gate(&mut self, cx: &mut Context<'_>, id: RequestId, request: Request<Payload>) {
+        // A pass judges every waiting request again, so writes that arrive behind others share the pass at the end of the turn.
+        let bytes = waiting_bytes(&request);
+        if matches!(request.action, Action::Write { .. })
+            && let Some(kept) = self.kept.get_mut(&request.segment)
+            && !kept.waiting.is_empty()
+            && WAITING_BYTES.admits(&self.waiting_bytes, kept.claimant, bytes)
+        {
+            self.waiting_bytes.take(kept.claimant.volume, bytes);
+            self.due.insert(request.segment);
+            kept.waiting.push_back((id, request));
+            return cx.local.wake();
+        }
         self.settle(cx, request.segment, Some((id, request)));
     }
 
