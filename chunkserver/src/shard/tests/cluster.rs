@@ -3,10 +3,12 @@
 use std::{rc::Rc, time::Duration};
 
 use tidewater_proto::{
+    aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent, PAYLOAD_BYTES_MAX},
     ids::{CopyId, Position, ReplicaId, Sequence, ServerId, Token},
+    locations::SLOTS_FILE,
     peer::{Action, Envelope, FromPrimary, Refusal, Reply},
     record::SetChange,
     rpc,
@@ -15,7 +17,10 @@ use tidewater_proto::{
 use super::net::{Net, SEGMENT, SEGMENT_BYTES, damaged, extent, member};
 use crate::{
     shard::{Lane, PeerShard, ShardCommand, SimOutlet, TICK},
-    store::ChunkImage,
+    store::{
+        ChunkImage,
+        disk::{Disk as _, Keep, Mode},
+    },
 };
 
 const LARGE: u64 = 256 << 20;
@@ -69,6 +74,65 @@ fn acknowledged_writes_survive_a_restart_of_all_servers() {
     net.commit(|r| r.epoch = r.epoch.next());
     net.run_for(Duration::from_secs(2));
     assert_eq!(net.read(extent(0, 16_384)), [5; 16_384]);
+}
+
+/// Whether a sector in the first eight slots of a device is filled with `byte`.
+fn has_sector(net: &Net, server: ServerId, byte: u8) -> bool {
+    let file = net.device(server).open(SLOTS_FILE, Mode::Direct).expect("opens");
+    let mut slots = AlignedBuf::zeroed(8 * CHUNK_BYTES as usize);
+    file.read_at(CHUNK_BYTES, &mut slots).expect("readable");
+    slots.chunks(512).any(|sector| *sector == [byte; 512])
+}
+
+/// The primary overwrites full blocks in place, so only its journal can restore a torn one. The secondaries use a mixed slot.
+#[test]
+fn acknowledged_writes_survive_a_power_cut_of_all_servers_during_a_destage_round() {
+    const BYTES: usize = 16_384;
+    let servers = [1, 2, 3].map(ServerId);
+    let start_of = |chunk: usize| extent(chunk as u64 * CHUNK_BYTES, BYTES as u64);
+    // A round saves its commit point. It then writes, syncs and commits each of the two chunks, and saves its checkpoint.
+    // Operation 2 is thus the first slot write, and operation 8 ends the round of a secondary.
+    for (operation, keep) in (2..=8).zip([Keep::Half, Keep::All].into_iter().cycle()) {
+        println!("power cut at operation {operation}, keeping {keep:?}");
+        let mut net = Net::new(&[LARGE; 3], 0);
+        let mut expected = [vec![1; BYTES], vec![1; BYTES]];
+        assert!(done(&net.write(start_of(0), 1)) && done(&net.write(start_of(1), 1)));
+        net.run_for(Duration::from_millis(300));
+        (1..=3).for_each(|server| net.destage(server));
+        for (chunk, at, len) in [(0_usize, 0_usize, 4096_usize), (0, 8192, 4096), (1, 512, 1024)] {
+            let overwritten = extent(start_of(chunk).offset() + at as u64, len as u64);
+            assert!(done(&net.write(overwritten, 2)));
+            expected[chunk][at..at + len].fill(2);
+            assert!(net.read(start_of(chunk)) == expected[chunk]);
+        }
+        // The secondaries learn of the last commit.
+        net.run_for(Duration::from_millis(300));
+
+        for server in servers {
+            assert!(!has_sector(&net, server, 2), "{server} has destaged the overwrites early");
+            net.cut_power_in_round(server, operation, keep);
+            assert!(has_sector(&net, server, 2), "the round of {server} has written nothing");
+        }
+        for server in servers {
+            net.start(server);
+        }
+        net.commit(|r| r.epoch = r.epoch.next());
+        net.run_for(Duration::from_secs(2));
+
+        // The replicas are read first, because a client's read would repair a corrupt block.
+        for stage in ["after the restart", "after the next round"] {
+            for server in 1..=3 {
+                for (chunk, bytes) in expected.iter().enumerate() {
+                    let found = net.content(server, start_of(chunk));
+                    assert!(found == *bytes, "chunk {chunk} of server {server} {stage}");
+                }
+                net.destage(server);
+            }
+        }
+        for (chunk, bytes) in expected.iter().enumerate() {
+            assert!(net.read(start_of(chunk)) == *bytes, "chunk {chunk}");
+        }
+    }
 }
 
 #[test]

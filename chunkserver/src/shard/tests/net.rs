@@ -37,7 +37,7 @@ use crate::{
             rows::{Owner, ReplicaRow, chunk_key, replica_key},
         },
         device::Tier,
-        disk::{self, Disk as _, Mode, SimDisk},
+        disk::{self, Disk as _, Keep, Mode, SimDisk},
         journal::Shape,
     },
 };
@@ -262,6 +262,23 @@ impl Net {
                 shard.link_down(PeerShard { server: id, shard: 0 }, true);
             }
         }
+    }
+
+    /// Starts a destage round, and cuts the server's power during the round's write or sync number `operation`, counted from 1.
+    /// Leaves the server stopped, with `keep` of its unsynced data.
+    pub(super) fn cut_power_in_round(&mut self, id: ServerId, operation: u64, keep: Keep) {
+        let power = &self.servers[&id].disks.power;
+        power.crash_at(power.ops() + operation);
+        let shard = self.shard(id.0);
+        shard.freeze();
+        shard.poll_store();
+        assert!(shard.store.destaging.is_running(), "{id} ended its round before {operation}");
+        self.stop(id);
+        let disks = &mut self.servers.get_mut(&id).expect("known").disks;
+        disks.power = disk::SimClock::new(1);
+        disks.journal = disks.journal.after_crash(keep, &disks.power);
+        disks.device = disks.device.after_crash(keep, &disks.power);
+        disks.catalog = Arc::new(disks.catalog.after_crash(keep, &disks.power));
     }
 
     /// Permanently closes a bulk connection while a chunk image is in flight.
