@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use futures::future::BoxFuture;
 use tidewater_proto::{labels::Labels, record::Durability, rpc};
 
 use super::{
@@ -108,10 +109,18 @@ impl VolumeRef {
     ///
     /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
     pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
+        self.start_session(options).await
+    }
+
+    /// Boxes the future, so that the session's code is compiled once, and not again in each crate that opens a volume.
+    fn start_session(self, options: Open) -> BoxFuture<'static, Result<Volume, OpenError>> {
         let Cluster { endpoints, tls, releases, .. } = self.cluster;
         let (measured, host) = (endpoints.clone(), options.holder.host.clone());
         let measure = move || round_trips::keep_measuring(measured, host);
-        Volume::open(endpoints, tls, self.name, options, &releases, measure).await
+        let name = self.name;
+        Box::pin(
+            async move { Volume::open(endpoints, tls, name, options, &releases, measure).await },
+        )
     }
 
     /// Creates the volume with the default [options](CreateOptions). It reads as zeroes, and uses no space yet.
