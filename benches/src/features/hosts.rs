@@ -109,19 +109,21 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 
     let site = Site::create(&binary)?;
     stop_at_signal()?;
-    let mut contenders = vec![Contender::tidewater(TIDEWATER, &site, binary, &cases)?];
-    if let Some(binary) = baseline {
-        contenders.push(Contender::tidewater(BASELINE, &site, binary, &cases)?);
-    }
-    if let Some(program) = &args.peer {
-        contenders.push(Contender::peer(&site, program)?);
-    }
     println!("Medians and ranges of {} alternating rounds of {}.", args.rounds, args.time);
+    // Each case gets new stores, so that small disks suffice.
     for case in cases {
+        let mut contenders = vec![Contender::tidewater(TIDEWATER, &site, binary.clone(), case)?];
+        if let Some(binary) = &baseline {
+            contenders.push(Contender::tidewater(BASELINE, &site, binary.clone(), case)?);
+        }
+        if let Some(program) = &args.peer {
+            contenders.push(Contender::peer(&site, program)?);
+        }
         let results = measure(args, case, &site, &mut contenders)?;
         println!("\n{}\n\n{results}", case.title());
+        contenders.into_iter().try_for_each(Contender::stop)?;
     }
-    contenders.into_iter().try_for_each(Contender::stop)
+    Ok(())
 }
 
 /// Lets the clients take turns. A store's interfaces share a volume, and so attach it only for their turn: a device

@@ -21,13 +21,13 @@ use crate::{
 /// Small segments give every server primaries of a small volume.
 const SEGMENT_BYTES: u64 = 64 << 20;
 const JOURNAL_BYTES: u64 = 256 << 20;
-const CAPACITY_BYTES: u64 = 3 << 30;
+const CAPACITY_BYTES: u64 = 1_536 << 20;
 
 /// The field order is the required drop order.
 pub(super) struct Contender<'a> {
     pub(super) name: &'static str,
     pub(super) store: Store<'a>,
-    /// The gateway of the present case. It runs only during its turns.
+    /// The gateway runs only during its turns.
     pub(super) gateway: Option<Gateway>,
     _peer: Option<StopOnDrop<'a>>,
     _disks: Vec<Disk>,
@@ -50,12 +50,12 @@ impl Drop for StopOnDrop<'_> {
 }
 
 impl<'a> Contender<'a> {
-    /// Starts a meta node and a chunkserver on each host, and reserves a gateway for each of `cases`.
+    /// Starts a meta node and a chunkserver on each host, and reserves a gateway on the host of the case's client.
     pub(super) fn tidewater(
         name: &'static str,
         site: &Site,
         binary: PathBuf,
-        cases: &[Case],
+        case: Case,
     ) -> anyhow::Result<Self> {
         let mut spec = ClusterSpec {
             binary: Some(binary),
@@ -68,15 +68,14 @@ impl<'a> Contender<'a> {
         };
         let servers = (0..SERVER_HOSTS)
             .flat_map(|host| [(Daemon::Meta(host), host), (Daemon::Chunkserver(host), host)]);
-        let gateways = (0..).map(Daemon::Gateway).zip(cases.iter().map(|case| case.host()));
-        for (daemon, host) in servers.chain(gateways) {
+        for (daemon, host) in servers.chain([(Daemon::Gateway(0), case.host())]) {
             let config = site.config_directory(host).display().to_string();
             spec.variables.insert(daemon, vec![(host_name::CONFIG_VARIABLE.to_owned(), config)]);
             spec.hosts.insert(daemon, site.host(host));
         }
         let mut disks = Vec::new();
-        for (host, disk) in site.create_disks(name)?.into_iter().enumerate() {
-            let directory = site.config_directory(host).join(name);
+        for (host, disk) in site.create_disks()?.into_iter().enumerate() {
+            let directory = site.config_directory(host).join(format!("{name}-{case:?}"));
             spec.folders.insert(Daemon::Chunkserver(host), directory.join("data"));
             disks.push(disk.format(directory)?);
         }
@@ -85,7 +84,7 @@ impl<'a> Contender<'a> {
     }
 
     pub(super) fn peer(site: &'a Site, program: &'a Path) -> anyhow::Result<Self> {
-        let disks = site.create_disks(PEER)?;
+        let disks = site.create_disks()?;
         let mut words = vec!["start".to_owned()];
         for (host, disk) in disks.iter().enumerate() {
             words.push(site.namespace(host).display().to_string());
@@ -106,7 +105,7 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Creates the volumes of the next case, and their gateway.
+    /// Creates the volumes of the case, and their gateway.
     pub(super) fn create_volumes(&mut self, case: Case) -> anyhow::Result<()> {
         let volumes = case.volumes();
         volumes.iter().try_for_each(|volume| self.store.manage(&["create", volume, "1"]))?;

@@ -3,6 +3,7 @@
 use std::{
     ffi::CStr,
     fs::{self, File},
+    io::{self, Read as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -12,8 +13,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::{fio, loop_device::LoopDevice};
 
-/// A disk takes memory only for the blocks that have been written.
-const DISK_BYTES: u64 = 4 << 30;
+const DISK_BYTES: u64 = 2_304 << 20;
 
 /// A file system, which is unmounted on drop.
 pub(super) struct Mounted(PathBuf);
@@ -54,6 +54,12 @@ impl Disk {
         // A loop device that is detached while open lasts until its last user closes it. The kernel therefore frees the
         // memory even if this process is killed.
         let device = LoopDevice::create(image, DISK_BYTES)?;
+        // A virtual machine can take longer to provide a new page than a store takes to write it. A disk has no such cost,
+        // so all of its memory is touched now, and nothing is discarded later.
+        let mut file = File::options().write(true).open(image)?;
+        fs::remove_file(image)?;
+        io::copy(&mut io::repeat(0).take(DISK_BYTES), &mut file)
+            .context("cannot fill a disk in memory; each store needs 7 GiB")?;
         let path = device.path().to_owned();
         Ok(Self { _file_system: None, _open: File::open(&path)?, path })
     }
@@ -61,9 +67,9 @@ impl Disk {
     /// Mounts a new ext4 at `directory`. Without barriers it sends no flushes, as on a disk without a volatile cache.
     pub(super) fn format(self, directory: PathBuf) -> anyhow::Result<Self> {
         let device = &self.path;
-        let options = "-q -m 0 -T largefile -E lazy_itable_init=0,lazy_journal_init=0";
+        let options = "-q -m 0 -T largefile -E nodiscard,assume_storage_prezeroed=1";
         fio::run(Command::new("/sbin/mkfs.ext4").args(options.split(' ')).arg(device), &[])?;
-        let mounted = Mounted::new(device, "ext4", c"barrier=0,discard", directory)?;
+        let mounted = Mounted::new(device, "ext4", c"barrier=0", directory)?;
         Ok(Self { _file_system: Some(mounted), ..self })
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn job_names() -> BTreeSet<&'static str> {
     JOBS.iter().chain(&JOBS_OF_MANY_VOLUMES).map(|job| job.name).collect()
 }
 
-/// The cases run in this order, each on its own volumes.
+/// The cases run in this order, each on its own stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Case {
     /// The client is on the first of the three hosts

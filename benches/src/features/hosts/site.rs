@@ -74,8 +74,8 @@ impl Site {
     }
 
     /// Creates a disk on each host of servers.
-    pub(super) fn create_disks(&self, store: &str) -> anyhow::Result<Vec<Disk>> {
-        let image = |host| self.memory.path().join(format!("{store}-{}", name(host)));
+    pub(super) fn create_disks(&self) -> anyhow::Result<Vec<Disk>> {
+        let image = |host| self.memory.path().join(name(host));
         (0..SERVER_HOSTS).map(|host| Disk::create(&image(host))).collect()
     }
 
