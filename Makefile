@@ -7,7 +7,7 @@ SHELL := /bin/bash
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb rpm bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
-.PHONY: test-libraries test-proxmox bench-proxmox
+.PHONY: test-libraries test-proxmox bench-proxmox packaged-binary
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -25,6 +25,18 @@ rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 # The simulator is excluded, because it would compile tokio's test clock into the product.
 release = $(rocksdb); cargo build --release --workspace --exclude tidewater-sim --locked $(addprefix --bin ,tidewater $(1))
 
+# Packages and benchmarks get the profile-guided build. `packaged` builds `tidewater` and the given programs into $(shipped).
+GUIDED ?= yes
+ifeq ($(GUIDED),yes)
+shipped = $(CARGO_TARGET_DIR)/guided/release
+packaged = scripts/deps.sh test; $(rocksdb); scripts/guided-build.sh "$(CARGO_TARGET_DIR)/guided" $(1)
+else ifeq ($(GUIDED),no)
+shipped = $(CARGO_TARGET_DIR)/release
+packaged = $(release)
+else
+$(error GUIDED must be yes or no)
+endif
+
 # The sets of scripts/deps.sh that the quick gate uses.
 test_tools = build test package nextest
 
@@ -41,6 +53,7 @@ help:
 	echo "make install install the binary, the C library, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build the Debian packages: Tidewater with systemd units, and its Proxmox VE plugin"
 	echo "make rpm     build the package for Red Hat 9 and its relatives, and a tar archive of the same files"
+	echo "            packages are profile-guided, which needs root and two builds; for the ordinary build, add GUIDED=no"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 15 minutes, and one build of the last release"
@@ -69,6 +82,9 @@ deps-lint:
 build binary: deps-build
 	$(call release)
 
+packaged-binary: deps-build
+	$(call packaged)
+
 # The tests have the same features and profile, so they reuse all that the demo has compiled.
 demo:
 	scripts/announce.sh "On two cores, the first build takes 6 to 12 minutes, and the demo 3." build
@@ -83,29 +99,29 @@ install: binary
 	scripts/install-hook.sh "$(PREFIX)" "$(DESTDIR)"
 	if [ -z "$(DESTDIR)" ] && [ "$$(id -u)" = 0 ]; then /sbin/ldconfig; fi
 
-deb: binary
+deb: packaged-binary
 	scripts/deps.sh package
-	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
-	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
+	scripts/deb.sh "$(shipped)/tidewater" "$(CARGO_TARGET_DIR)/debian"
+	scripts/deb-proxmox.sh "$(shipped)/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
-rpm: binary
+rpm: packaged-binary
 	scripts/deps.sh package rpm
-	scripts/rpm.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/rpm"
+	scripts/rpm.sh "$(shipped)/tidewater" "$(CARGO_TARGET_DIR)/rpm"
 
-test-package: binary
+test-package: packaged-binary
 	scripts/deps.sh package container rpm
-	exec scripts/package-test.sh "$(CARGO_TARGET_DIR)/release/tidewater" $(ARGS)
+	exec scripts/package-test.sh "$(shipped)/tidewater" $(ARGS)
 
 csi-binaries: deps-build
-	$(call release,tidewater-csi)
+	$(call packaged,tidewater-csi)
 
 image: csi-binaries
 	scripts/deps.sh package image
-	scripts/image.sh "$(CARGO_TARGET_DIR)/release" "$(CARGO_TARGET_DIR)/image/tidewater.tar" $(IMAGE)
+	scripts/image.sh "$(shipped)" "$(CARGO_TARGET_DIR)/image/tidewater.tar" $(IMAGE)
 
 test-kubernetes bench-kubernetes: %-kubernetes: csi-binaries
 	scripts/deps.sh package image kubernetes
-	exec jepsen/kubernetes/run.sh "$(CARGO_TARGET_DIR)/release" $* $(ARGS)
+	exec jepsen/kubernetes/run.sh "$(shipped)" $* $(ARGS)
 
 # .config/nextest.toml lists the quick gate. Nextest cannot run doctests, so `cargo test` selects them by the file
 # name in theirs; `--doc` would also run rustdoc on every crate that has none.
@@ -155,10 +171,10 @@ test-proxmox: deps-test
 	$(with_proxmox)
 	exec scripts/test.sh --run-ignored all -E 'test(/^proxmox::/)' $(ARGS)
 
-bench-proxmox: binary
+bench-proxmox: packaged-binary
 	scripts/deps.sh test
 	$(with_proxmox)
-	PATH="$(CARGO_TARGET_DIR)/release:$$PATH" exec unshare --net perl packaging/proxmox/t/bench.pl
+	PATH="$(shipped):$$PATH" exec unshare --net perl packaging/proxmox/t/bench.pl
 
 lint: deps-lint
 	$(rocksdb)
@@ -188,21 +204,21 @@ lint: deps-lint
 	fi
 
 bench-binaries: deps-build
-	$(call release,tidewater-bench)
+	$(call packaged,tidewater-bench)
 
 # Ceph is installed only for a run that compares with it.
 bench: bench-binaries
 	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
-	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
-	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" states)
-	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" mount; fi)
-	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" hosts; fi)
-	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
+	$(if $(ARGS),,"$(shipped)/tidewater-bench" scale)
+	$(if $(ARGS),,"$(shipped)/tidewater-bench" states)
+	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(shipped)/tidewater-bench" mount; fi)
+	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(shipped)/tidewater-bench" hosts; fi)
+	exec "$(shipped)/tidewater-bench" $(ARGS)
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
 bench-%: bench-binaries
 	scripts/deps.sh build test $(filter cost,$*) $(if $(filter bindings,$*),package libnbd) $(if $(filter --ceph,$(ARGS)),ceph) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
-	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
+	exec "$(shipped)/tidewater-bench" $* $(ARGS)
 
 TRACES ?= traces
 .PHONY: eval-traces
@@ -219,17 +235,17 @@ seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated
 long_tests = test(/^(setup|failover|demo|during_restore|red_hat|guests|holders|iscsi|virtual_machine)::/) | test(fresh_seeds_)
 
 jepsen: deps-system
-	$(call release,tidewater-jepsen)
+	$(call packaged,tidewater-jepsen)
 	export TIDEWATER_SEED=$${TIDEWATER_SEED:-$$SRANDOM}
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
 	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests) | $(long_runs)')
 	$(if $(ARGS),,cargo nextest run --workspace --locked --run-ignored only --test-threads 1 -E '$(long_tests)')
-	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
+	exec "$(shipped)/tidewater-jepsen" matrix $(ARGS)
 
-upgrade-test: build
+upgrade-test: packaged-binary
 	scripts/deps.sh $(test_tools)
 	$(rocksdb)
-	scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
+	scripts/upgrade-test.sh "$(shipped)/tidewater"
 	exec scripts/test.sh --run-ignored only -E 'test(traffic_passes_between_releases)'
 
 # The simulator's ignored tests are its own planted bugs.
