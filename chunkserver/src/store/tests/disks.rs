@@ -469,6 +469,24 @@ async fn the_shards_thread_waits_for_a_slow_disk_only_once() {
 }
 
 #[tokio::test]
+async fn a_reader_moves_appends_to_the_journals_thread_unless_the_disk_is_instant() {
+    for (step_us, is_instant) in [(0, true), (100, false)] {
+        let (mut store, clock) = with_clock(Duration::from_micros(step_us));
+        // Both disks are prompt. Twelve appends are enough to recognise an instant one.
+        for sequence in 1..=13 {
+            let has_reader = sequence == 13;
+            if has_reader {
+                store.reads.note_client_read(store.journal.last_ticket());
+            }
+            let ticket = store.append(record(ONE, entry(sequence, 0, 4096)));
+            durable(&mut store, ticket).await;
+            let is_inline = clock.take_is_alone();
+            assert_eq!(is_inline, is_instant || !has_reader, "append {sequence} of {step_us} µs");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_promise_or_an_activation_ends_the_delay_of_the_journal() {
     let epoch = Epoch(1);
     let token = Token(1);
