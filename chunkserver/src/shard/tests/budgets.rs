@@ -205,6 +205,44 @@ fn a_deletion_prunes_large_indexes_within_the_budget() {
 }
 
 #[test]
+fn writes_that_arrive_in_one_turn_after_a_snapshot_keep_their_order() {
+    let (mut net, mut segments, _) = cluster(1, 1);
+    let segment = &mut segments[0];
+    let [preserved, repeated, other] = [0, 2 * CHUNK_BYTES, 4 * CHUNK_BYTES];
+    for (number, offset) in [(1, preserved), (2, repeated), (3, other)] {
+        segment.session.send(&mut net, number, write(offset, 4096, 1));
+        assert!(matches!(segment.session.replies(&mut net)[..], [Reply::Done(_)]));
+    }
+    segment.cut(&mut net, 1);
+    net.run_for(Duration::from_secs(1));
+    segment.session.send(&mut net, 4, write(preserved, 4096, 4));
+    assert!(matches!(segment.session.replies(&mut net)[..], [Reply::Done(_)]));
+
+    // The first write waits until its block is preserved, and the others arrive behind it.
+    for (number, offset) in [(5, repeated), (6, preserved), (7, repeated), (8, other)] {
+        segment.session.send(&mut net, number, write(offset, 4096, number as u8));
+    }
+    let replies = segment.session.replies(&mut net);
+    assert_eq!(replies.len(), 4, "{replies:?}");
+    assert!(replies.iter().all(|reply| matches!(reply, Reply::Done(_))), "{replies:?}");
+
+    for (number, offset, live) in [(9, preserved, 6_u8), (11, repeated, 7), (13, other, 8)] {
+        let extent = extent(offset, 4096);
+        for (number, read, byte) in [
+            (number, Action::Read { extent }, live),
+            (number + 1, Action::ReadSnapshot { snapshot: SNAPSHOT, extent }, 1),
+        ] {
+            segment.session.send(&mut net, number, read);
+            let replies = segment.session.replies(&mut net);
+            assert!(
+                matches!(&replies[..], [Reply::Data(found)] if found.data[..] == [byte; 4096]),
+                "read {number} at offset {offset} must return {byte}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_large_discard_has_a_bounded_number_of_uncommitted_copies() {
     let (mut net, mut segments, _) = cluster(1, 1);
     let segment = &mut segments[0];
