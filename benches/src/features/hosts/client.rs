@@ -142,7 +142,8 @@ impl Client<'_> {
 
     fn local_primaries_percent(&self) -> anyhow::Result<Option<f64>> {
         let Store::Tidewater(cluster) = self.store else { return Ok(None) };
-        let (mut local, mut all) = (0, 0);
+        let mut local = 0;
+        let mut all = 0;
         for volume in self.case.volumes() {
             let id = cluster.block_on(cluster.control().volume(volume).info())?.id;
             let led = cluster.led(id)?;

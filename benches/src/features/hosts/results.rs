@@ -1,4 +1,4 @@
-//! The rounds of one case, and their table.
+//! Collects the runs of one case, and prints their medians and ratios as a table.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::BTreeMap, fmt};

@@ -73,7 +73,7 @@ impl Site {
         self.host(host).namespace.expect("every host of a network has a namespace")
     }
 
-    /// Creates a disk on each host of servers.
+    /// Creates a disk for each of the hosts that run servers.
     pub(super) fn create_disks(&self) -> anyhow::Result<Vec<Disk>> {
         let image = |host| self.memory.path().join(name(host));
         (0..SERVER_HOSTS).map(|host| Disk::create(&image(host))).collect()
