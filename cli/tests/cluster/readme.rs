@@ -152,6 +152,8 @@ fn the_readme_commands_for_block_clients_run() {
         }
     }
     drop(undo);
+    // nbdfuse exits some time after its file is unmounted, and the gateway admits no other client until then.
+    shell.await_code("nbdinfo \"$URI\"", 0);
     for Shown { text, .. } in shown(Way::Machine) {
         open_as_the_machine_does(&text, port);
     }
