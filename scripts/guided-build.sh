@@ -56,15 +56,16 @@ train() {
     "${as_root[@]}" true || fail "the training cluster needs root or passwordless sudo, for its namespaces and loop devices"
   fi
 
+  # Without a profile, the directory holds only instrumented code, which a repeated attempt can reuse.
+  if [ -f "$profile" ]; then clean; fi
   rm -rf "$profile" "$counts"
   mkdir -p "$counts"
   rustc -V >"$profile.compiler"
-  clean
   # The two programs need the flag too, so that they link the code that writes the counts. Other crates need no speed here.
   GUIDED_CRATES+=" tidewater tidewater_bench" GUIDED_FLAG=-Cprofile-generate=$counts UNGUIDED_FLAG=-Copt-level=0 \
     build tidewater-bench
   "${as_root[@]}" "$CARGO_TARGET_DIR/release/tidewater-bench" hosts --rounds 1 --time 2s >/dev/null ||
-    fail "the training run failed"
+    fail "the training run failed; repeat the command on an idle machine with 10 GiB of free memory"
   clean
   # Without --sparse, a function that never ran would be optimised for size. Repairs and backups use such functions.
   "$profdata" merge --sparse --output "$profile" "$counts"
