@@ -64,12 +64,17 @@ train() {
   # The two programs need the flag too, so that they link the code that writes the counts. Other crates need no speed here.
   GUIDED_CRATES+=" tidewater tidewater_bench" GUIDED_FLAG=-Cprofile-generate=$counts UNGUIDED_FLAG=-Copt-level=0 \
     build tidewater-bench
-  "${as_root[@]}" "$CARGO_TARGET_DIR/release/tidewater-bench" hosts --rounds 1 --time 2s >/dev/null ||
+  "${as_root[@]}" "$CARGO_TARGET_DIR/release/tidewater-bench" hosts --rounds 1 --time 2s >/dev/null 9>&- ||
     fail "the training run failed; repeat the command on an idle machine with 10 GiB of free memory"
   clean
   # Without --sparse, a function that never ran would be optimised for size. Repairs and backups use such functions.
-  "$profdata" merge --sparse --output "$profile" "$counts"
+  "$profdata" merge --sparse --output "$profile.new" "$counts"
+  mv "$profile.new" "$profile"
 }
 
+# A concurrent run would mix the two passes, or delete this run's output.
+mkdir -p "$CARGO_TARGET_DIR"
+exec 9>"$CARGO_TARGET_DIR/lock"
+flock 9
 is_profile_current || train
 GUIDED_FLAG=-Cprofile-use=$profile build "${programs[@]}"
