@@ -12,7 +12,7 @@ use crate::replica::{RequestId, Time};
 
 const TICK_US: u64 = 25_000;
 const RENEWAL_US: u64 = 100_000;
-/// The device's time for one block.
+/// The time that the simulated device takes to read one block.
 const BLOCK_US: u64 = 200;
 
 /// A session that keeps a number of reads outstanding.

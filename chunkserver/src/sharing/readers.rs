@@ -25,7 +25,7 @@ const QUIET_LOAD: f64 = 0.25;
 const FULL_LOAD: f64 = 0.75;
 /// At this level, even the highest weight has only about one read in flight. A lower level would take longer to rise again.
 const LEVEL_MIN: f64 = 0.05;
-/// The fractional parts of this number's multiples spread evenly, even among a few.
+/// The fractional part of the golden ratio. Its multiples modulo 1 are evenly spread, even in a short sequence.
 const DITHER_STEP: f64 = 0.618;
 
 /// A session that asks for a lease.
@@ -51,18 +51,18 @@ pub(crate) enum Terms {
     Refused,
 }
 
-/// A volume. Its deadlines are numbers of reviews.
+/// The recent reads of one volume. Each `_until` field is the number of the review at which that state expires.
 #[derive(Debug, Default)]
 struct Reader {
     reads_until: u64,
-    /// Until then, the volume needs the queue to order its reads.
+    /// Set when one of its reads waits in the fair queue, or when the volume is served more than its weight allows.
     delayed_until: u64,
     accepts_until: u64,
     sessions: BTreeMap<SessionId, u64>,
     leases: u64,
     /// The cost of all its reads since the last review, per unit of weight.
     service: f64,
-    /// The cost of each direct read since the last review times its seconds, per unit of weight.
+    /// The sum of cost times duration in seconds over its direct reads since the last review, per unit of weight.
     occupancy: f64,
     /// The cost of its latest direct read.
     read_cost: u64,
@@ -133,7 +133,7 @@ impl Readers {
                 })
             }
             _ if delayed().next().is_none() => Terms::Few,
-            // The client still gets locations, without which it could never accept a share.
+            // An empty share allows no direct read, but the client receives the chunk locations that it needs to qualify later.
             Some(_) => Terms::Share(ReadShare::default()),
             None => Terms::Refused,
         }
@@ -153,7 +153,7 @@ impl Readers {
             && let Some(best) = self.best_service_under_a_share()
         {
             window.note_held_back();
-            // INV-FAIR: a volume without a share can exceed its weight without ever waiting in the queue.
+            // INV-FAIR: shares do not limit reads through the server. If those get too much service, all reads return to the queue.
             for reader in self.volumes.values_mut().filter(|reader| reader.service > best) {
                 reader.delayed_until = self.reviews + READ_REVIEWS;
             }
@@ -171,7 +171,7 @@ impl Readers {
     fn adjust_level(&mut self, load: f64, place_seconds: f64) {
         let mut level = self.level.unwrap_or(f64::INFINITY);
         if load > 1.0 {
-            // A level above the highest use limits no volume, so lowering it gradually would only lose time.
+            // Drop at once to the busiest volume's occupancy, because any higher limit would restrict no volume.
             let highest = self.volumes.values().map(|reader| reader.occupancy).fold(0.0, f64::max);
             level = level.min(highest / place_seconds);
         }

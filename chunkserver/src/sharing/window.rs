@@ -36,7 +36,7 @@ struct Sample {
     peak: usize,
     /// A shard was short of room, so the window did not determine the throughput.
     was_blocked: bool,
-    /// Direct reads have filled the window, and further ones have waited in their clients.
+    /// Whether direct reads have filled the window, so that clients had to queue further reads.
     was_held_back: bool,
 }
 

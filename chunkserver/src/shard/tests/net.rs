@@ -264,7 +264,7 @@ impl Net {
         }
     }
 
-    /// Starts a destage round, and cuts the server's power during the round's write or sync number `operation`, counted from 1.
+    /// Starts a destage round, and cuts the server's power midway. `operation` counts the round's writes and syncs from 1.
     /// Leaves the server stopped, with `keep` of its unsynced data.
     pub(super) fn cut_power_in_round(&mut self, id: ServerId, operation: u64, keep: Keep) {
         let power = &self.servers[&id].disks.power;

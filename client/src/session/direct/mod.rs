@@ -108,7 +108,7 @@ struct Activity {
     reads: BTreeMap<u32, u32>,
     /// The reads that were direct, or that a share would have made direct.
     located: u64,
-    /// Whether the previous period reached [`LOCATED_PERCENT_MIN`].
+    /// Whether at least [`LOCATED_PERCENT_MIN`] of the previous period's reads could have been direct.
     is_mostly_located: bool,
 }
 
