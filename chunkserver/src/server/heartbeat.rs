@@ -51,7 +51,7 @@ impl HeartbeatStats {
                 copy_on_write_disks: low_names.filter(|name| host.is_copy_on_write(name)).collect(),
                 low_file_systems,
                 full_disks: host.full.names(),
-                disks: self.disks.borrow().clone(),
+                disks: self.disks(),
                 sick_disks: self.store.watched.sick(),
                 paused_devices: self.store.watched.paused(),
                 paused_replicas: self
@@ -72,6 +72,19 @@ impl HeartbeatStats {
             low_on_space: self.counters.iter().any(|c| c.low_on_space.load(Ordering::Relaxed) > 0),
             ..rpc::HeartbeatRequest::default()
         }
+    }
+
+    /// The disks' own reports. A disk that keeps losing data is failing, whatever it reports about itself.
+    fn disks(&self) -> Vec<rpc::DiskReport> {
+        let mut disks = self.disks.borrow().clone();
+        for disk in &mut disks {
+            let device = self.store.devices().iter().find(|device| device.name() == disk.device);
+            if let Some(reason) = device.and_then(Device::failing) {
+                disk.set_health(rpc::DiskHealth::Failing);
+                disk.reason = reason;
+            }
+        }
+        disks
     }
 
     /// Combines the shards' observations of their peers. The caller adds the results of probes.

@@ -265,7 +265,7 @@ fn library_devices(
 
 fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(Code::Usage, format!("{what} {}: {error}", path.display()))
-        .hint("choose a writable directory on a disk")
+        .hint("choose a writable directory on a disk; if this one has worked before, check the kernel log for a failed disk")
 }
 
 /// The caller must set the capacity, which depends on the other devices.

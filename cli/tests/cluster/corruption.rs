@@ -14,6 +14,7 @@ use tidewater_cli::{
 };
 
 use crate::{
+    health::await_finding,
     observe::metric,
     scene::{HEAL_LIMIT, Scene, three_servers},
 };
@@ -153,4 +154,27 @@ fn the_scrub_repairs_corrupt_blocks_that_nobody_reads() {
         check(&mut nbd, &data, chunk);
     }
     nbd.disconnect().expect("disconnected");
+}
+
+#[test]
+fn a_disk_with_many_corrupt_chunks_is_reported_as_failing() {
+    let (scene, _nbd, data) = full(512 * MIB);
+    let [occasional, failing] = [0, 1].map(Daemon::Chunkserver);
+    // Many blocks of one chunk count once.
+    for block in data.chunks(BLOCK).take(20) {
+        damage(&scene.cluster, occasional, block);
+    }
+    wait_until("the scrub to repair the chunk", HEAL_LIMIT, || match repaired(&scene.cluster) {
+        20.. => Ok(()),
+        blocks => Err(format!("only {blocks} blocks have been counted")),
+    })
+    .expect("repaired");
+    for chunk in 0..16 {
+        damage(&scene.cluster, failing, damaged_block(&data, chunk));
+    }
+    let finding = await_finding(&scene.cluster, "DEVICE_FAILING");
+    assert!(finding.contains("corrupt or unreadable blocks"), "{finding}");
+    assert!(finding.contains("host h2"), "{finding}");
+    let health = crate::migration::run(&scene.cluster, "health").stdout;
+    assert!(!health.contains("host h1"), "{health}");
 }

@@ -300,7 +300,7 @@ findings! {
                  is sound and only its file system has turned read-only, as ext4 often does, stop the server, run \
                  `fsck`, mount the file system again and start the server.",
     }
-    /// A disk has failed its self-assessment, reports a critical warning, or has a growing count of uncorrectable errors.
+    /// A disk predicts its own failure, or has returned corrupt or unreadable blocks from many chunks.
     DeviceFailing = "DEVICE_FAILING" {
         severity: Warning,
         subject: Disk,

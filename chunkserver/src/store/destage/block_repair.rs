@@ -89,6 +89,7 @@ impl BlockRepair {
                 Err(DeviceError::Unreadable { .. }) => false,
                 Err(error) => return Err(error.into()),
             };
+            device.note_damage(spot.slot);
             if theirs != sum && !same {
                 outcome.wrong.push(i as u32);
                 continue;

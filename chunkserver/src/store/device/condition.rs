@@ -1,8 +1,11 @@
 //! The evidence on whether a device works, and the tests that tell a bad block from a bad device.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use tidewater_proto::aligned::{ALIGN_BYTES, AlignedBuf};
@@ -12,6 +15,8 @@ use crate::store::{deadline::Operations, disk::DiskError, promptness::Promptness
 
 /// Consecutive failures of a read that rule out a sporadic error.
 pub(super) const TRIES: usize = 8;
+/// A device counts as failing once this many of its slots have needed a repair. A sound disk has a bad block now and then.
+const DAMAGED_SLOTS_MAX: usize = 16;
 /// An unused block behind the slot file's header.
 const SCRATCH_OFFSET: u64 = ALIGN_BYTES as u64;
 
@@ -26,6 +31,8 @@ pub(crate) struct Condition {
     pub(super) is_suspect: AtomicBool,
     fails_reads: AtomicBool,
     is_unrepairable: AtomicBool,
+    /// The first slots in which this process has found a corrupt or unreadable block.
+    damaged_slots: Mutex<BTreeSet<u32>>,
 }
 
 impl Condition {
@@ -36,6 +43,23 @@ impl Condition {
 }
 
 impl Device {
+    pub(crate) fn note_damage(&self, slot: u32) {
+        let mut slots = self.condition.damaged_slots.lock().expect("lock is not poisoned");
+        if slots.len() < DAMAGED_SLOTS_MAX {
+            slots.insert(slot);
+        }
+    }
+
+    /// The reason for operators, if the device has lost too much data to be trusted.
+    pub(crate) fn failing(&self) -> Option<String> {
+        let slots = self.condition.damaged_slots.lock().expect("lock is not poisoned").len();
+        (slots >= DAMAGED_SLOTS_MAX).then(|| {
+            format!(
+                "the disk has returned corrupt or unreadable blocks from at least {slots} chunks since the server started"
+            )
+        })
+    }
+
     /// Whether even the header was unreadable at the last test.
     pub(crate) fn fails_reads(&self) -> bool {
         self.condition.fails_reads.load(Relaxed)
