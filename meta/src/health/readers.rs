@@ -134,6 +134,11 @@ impl Readers {
         })
     }
 
+    /// Whether `server` runs on the host that holds the volume's lock, and the planner brings the primaries there.
+    pub(crate) fn claims(&self, volume: VolumeId, server: ServerId) -> bool {
+        self.get(volume).is_some_and(|r| r.is_followed && r.holds_lock && r.location.runs(server))
+    }
+
     /// Whether `server` is near to the volume's next host, and so should have the working set on flash.
     pub(crate) fn is_awaited(&self, volume: VolumeId, server: ServerId) -> bool {
         let next = self.get(volume).filter(|r| r.is_followed).and_then(|r| r.next.as_ref());

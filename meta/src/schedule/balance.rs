@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Balances primaries across servers. A restarted server has lost all its primaries, and would otherwise
 //! never serve reads again. Cold segments move first, and loaded ones only where the forecast leaves headroom.
-//! No primary moves away from the host that reads it.
+//! No primary moves away from the host that reads it, or to a third host while it is due to follow the volume's lock.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -14,7 +14,7 @@ use super::{Command, World, change_set, handover};
 use crate::{
     fleet::{Liveness, Millis},
     health::headroom::Part,
-    state::rows::ServerRow,
+    state::{predict::Mode, rows::ServerRow},
 };
 
 /// How long the cluster must be stable before balancing starts.
@@ -101,6 +101,7 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
     returning.extend(servers.iter().filter(|&&server| LOST_FACTOR * leads(server) < most));
     returning.retain(|&server| is_less(leads(server), most));
     let headroom = world.headroom;
+    let follows_locks = world.state.predict_settings().mode == Mode::Auto;
     for server in servers.iter().copied().take_while(|server| is_less(least, leads(*server))) {
         let mut coldest = None;
         for segment in world.state.index.on_server(server) {
@@ -113,10 +114,14 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
             if coldest.is_some_and(|(least, _, _)| least <= load) {
                 continue;
             }
+            let claims = |to: ServerId| world.readers.claims(segment.volume, to);
+            let is_claimed = follows_locks
+                && record.members.iter().any(|m| claims(m.server) && is_there(&m.server));
             let may_lead = |to: ServerId| {
                 let transfer = handover(record, to);
                 let is_returning = || returning.contains(&to) && headroom.admits_return(transfer);
                 is_there(&to)
+                    && (!is_claimed || claims(to))
                     && world.may_lead(record, to)
                     && !world.links.avoided.contains_key(&(segment.volume, to))
                     && !world.readers.moves_away(segment.volume, server, to)

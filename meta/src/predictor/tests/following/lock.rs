@@ -248,3 +248,16 @@ fn no_primary_follows_the_lock_to_an_unverified_replica() {
     site.commit(Op::HandOver { recommendation });
     assert_eq!(site.primary(), ServerId(1));
 }
+
+#[test]
+fn the_primary_balancer_hands_over_only_to_the_locks_host() {
+    // In shadow mode no primary follows the lock, so balancing uses every member.
+    for (mode, uses_third_host) in [(Mode::Auto, false), (Mode::Shadow, true)] {
+        let mut site = Site::with_shares(mode, 1, &[0.0; 12]);
+        site.lock_as("db", "1");
+        (0..400).for_each(|_| site.model.tick());
+        let primaries = site.primaries();
+        assert!(primaries[1] > 0, "{mode:?}: {primaries:?}");
+        assert_eq!(primaries[2] > 0, uses_third_host, "{mode:?}: {primaries:?}");
+    }
+}
