@@ -32,6 +32,7 @@ use crate::{
     state::{
         ClusterState,
         apply::predict::PENDING_MAX,
+        index::is_fully_replicated,
         migration::Reason,
         predict::{HANDOVERS_BURST, Mode, Op, Status, elapsed_ms},
     },
@@ -42,9 +43,6 @@ use crate::{
 /// multiplies that time by this factor.
 const STAY_FACTOR: u64 = 4;
 const RELOCATIONS_MAX: u32 = 4;
-/// For this long after an attach, an announcement or a move of the lock, the fast loop follows a volume every second,
-/// and also while it is idle. The program needs a moment to start its I/O, and its segments to accept the new lock.
-pub(super) const PURSUIT_MS: u64 = 10_000;
 
 /// The part of a decision's evidence that concerns distance.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -236,10 +234,10 @@ pub(super) struct Present<'a> {
 }
 
 impl Present<'_> {
-    /// Hands over the segments that are being used from afar or have just been attached, and starts the copies for
+    /// Hands over the segments that are being used from afar or belong on the lock's host, and starts the copies for
     /// announced moves. Does nothing unless one of the affected readers has changed since the Unix time `since_ms`.
     pub(super) fn commands(&self, sources: &Sources<'_>, since_ms: u64) -> Vec<Op> {
-        let (policy, frame_ms, step_ms, far) = {
+        let (policy, frame_ms, step_ms, open) = {
             let state = &sources.live.read().state;
             let settings = state.predict_settings();
             if !decide::is_possible(state) || settings.mode == Mode::Off {
@@ -247,26 +245,29 @@ impl Present<'_> {
             }
             let is_open = openness(state, sources.wall_ms);
             let readers = sources.overview.forecasts.readers.followed();
-            // The planner's input covers all active segments, so it is built only if a move is possible.
-            let has_reason = |&(id, reader): &(_, &Reader)| {
-                // After that time, idle segments are left to the planning loop, which visits all segments anyway.
-                let is_new = elapsed_ms(reader.changed_ms, sources.wall_ms) < PURSUIT_MS;
-                reader.changed_ms >= since_ms
-                    && is_open(id)
-                    && (self.is_used_from_afar(state, id, reader)
-                        || is_new && state.segments_of(id, 0).any(|r| awaits_handover(reader, r)))
-            };
-            let far: Vec<_> = readers.filter(has_reason).map(|(id, _)| id).collect();
-            if far.is_empty() {
-                return Vec::new();
-            }
+            let open: Vec<_> = readers
+                .filter(|&(id, reader)| reader.changed_ms >= since_ms && is_open(id))
+                .collect();
             (
                 decide::policy(state, sources.wall_ms),
                 state.telemetry_interval_ms(),
                 settings.interval_ms,
-                far,
+                open,
             )
         };
+        // The planner's input covers all active segments, so it is built only if a move is possible.
+        let has_reason = |&(id, reader): &(VolumeId, &Reader)| {
+            // The state is locked for one volume at a time, so that Raft can apply entries in between.
+            let state = &sources.live.read().state;
+            let mut replicated =
+                state.segments_of(id, 0).filter(|record| is_fully_replicated(record));
+            self.is_used_from_afar(state, id, reader)
+                || reader.holds_lock && replicated.any(|record| awaits_handover(reader, record))
+        };
+        let far: Vec<_> = open.into_iter().filter(has_reason).map(|(id, _)| id).collect();
+        if far.is_empty() {
+            return Vec::new();
+        }
         // The loads are constant, so one input serves both timelines. They differ only in how soon a move must repay its cost.
         let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
         let mut input = self.input(sources, &brief, &far);

@@ -13,7 +13,6 @@ use tokio::{sync::broadcast::error::RecvError, task::JoinError};
 
 use super::{
     Predictor,
-    follow::PURSUIT_MS,
     input::Sources,
     isolation::isolated,
     memory::Memory,
@@ -44,6 +43,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 const WARNING_TIME: Duration = Duration::from_hours(1);
 /// The time between two checks for attaches, announcements and moves of a lock.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// For this long after an attach, an announcement or a move of the lock, the fast loop follows a volume every second.
+/// The program needs a moment to start its I/O, and its segments to accept the new lock.
+const PURSUIT_MS: u64 = 10_000;
 /// The least time between two writes of the [`Memory`].
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -47,8 +47,12 @@ pub(crate) struct ReplicaCount {
 
 /// Whether the segment is active and fully replicated, with no learners or former members.
 pub(crate) fn is_settled(record: &SegmentRecord) -> bool {
-    record.is_active()
-        && record.members.len() == usize::from(record.replicas)
+    record.is_active() && is_fully_replicated(record)
+}
+
+/// Whether the segment has all its members, and no replica is joining or has left.
+pub(crate) fn is_fully_replicated(record: &SegmentRecord) -> bool {
+    record.members.len() == usize::from(record.replicas)
         && record.learners.is_empty()
         && record.former.is_empty()
 }

@@ -61,6 +61,15 @@ impl Site {
         })
     }
 
+    /// Lets the primaries follow the lock to `LOCAL`, and at once moves the lock to the host of server 1.
+    fn follow_and_return(&mut self) {
+        self.write(0.0);
+        assert_eq!(self.primaries(), [0, 2, 0, 0]);
+        self.move_to("host-1");
+        (0..3).for_each(|_| self.model.tick());
+        self.locate(&[]);
+    }
+
     /// The primary that a new segment would get.
     fn new_primary(&self) -> ServerId {
         let Model { log, overview, now, .. } = &self.model;
@@ -158,7 +167,6 @@ fn idle_segments_follow_an_attach_and_written_ones_follow_later_too() {
 
     let mut site = Site::locked();
     site.wall_ms += 60_000;
-    assert_eq!(site.write(0.0), None);
     assert!(matches!(site.progress(0.0), Progress::Waiting { .. }));
     let reasons: Vec<_> = (0..15).filter_map(|_| site.write(5.0)).collect();
     assert_eq!((reasons, site.primaries()), (vec![Reason::Proximity], vec![0, 2, 0, 0]));
@@ -166,7 +174,17 @@ fn idle_segments_follow_an_attach_and_written_ones_follow_later_too() {
 }
 
 #[test]
-fn the_planning_loop_moves_the_idle_segments_that_an_attach_has_left() {
+fn idle_segments_follow_a_returning_program_when_their_cooldown_ends() {
+    let mut site = Site::locked();
+    let choices = Choices { interval_ms: Some(10_000), ..Choices::default() };
+    site.commit(Op::Set { choices, actor: String::new() });
+    site.follow_and_return();
+    let seconds = (1..=40).find(|_| site.write(0.0).is_some());
+    assert_eq!((seconds, site.primaries()), (Some(30), vec![2, 0, 0, 0]));
+}
+
+#[test]
+fn an_idle_segment_that_an_attach_has_left_follows_later() {
     let mut site = Site::with_shares(Mode::Auto, 1, &[1.0, 0.0]);
     site.model.overview.moved_by_operator.insert(segment(1), site.wall_ms);
     site.lock_as("db", "1");
