@@ -207,10 +207,11 @@ fn volume_show_explains_distant_data_and_an_operator_moves_it_now() {
             shop["locality"]["localReadRatio"].as_f64().is_some_and(|ratio| ratio < 0.9)
         })
     });
-    let text = table(&cluster, "volume show shop");
-    assert!(text.contains("shadow mode") && text.contains(follow), "{text}");
-
     // A busy machine can make the server look overloaded, or fail the probation.
+    read_until(&mut cluster, &disk, "the reason and the command", |cluster| {
+        let text = table(cluster, "volume show shop");
+        (text.contains("shadow mode") && text.contains(follow)).then_some(()).ok_or(text)
+    });
     read_until(&mut cluster, &disk, "all segments to move", |cluster| {
         prints(cluster, follow, |moved| {
             if !moved["migration"].is_null() {

@@ -29,6 +29,7 @@ use crate::{
         load_map::{LoadMap, VolumePeak},
         readers::{Location, Reader},
     },
+    schedule::Overview,
     state::{
         ClusterState,
         apply::predict::PENDING_MAX,
@@ -84,7 +85,7 @@ pub(super) fn plan(
     let (policy, may_wait) = {
         let state = &sources.live.read().state;
         let wall_ms = sources.wall_ms;
-        let mut relieved = relieved(state, input, sources);
+        let mut relieved = relieved(state, sources.overview, wall_ms);
         let is_open = openness(state, wall_ms);
         for (id, reader) in sources.overview.forecasts.readers.followed() {
             let Ok(volume) = input.volumes.binary_search(&id) else { continue };
@@ -92,7 +93,10 @@ pub(super) fn plan(
                 held.extend(hold(input, volume, reader).map(|hold| (volume, hold)));
                 continue;
             }
-            let relieved = relieved.remove(&id).unwrap_or_default();
+            let pairs = relieved.remove(&id).into_iter().flatten();
+            let relieved: BTreeSet<_> = pairs
+                .filter_map(|(index, server)| Some((index, input.server_index(server)? as u32)))
+                .collect();
             let own = &reader.location;
             let next = reader.next.as_ref();
             let holder = (Arrival::Holder, own, next.map(|(_, at)| at));
@@ -191,19 +195,18 @@ pub(super) fn required_stay_ms(state: &ClusterState, relocations: u32) -> u64 {
     SUSTAIN as u64 * state.predict_settings().interval_ms * factor
 }
 
-/// For each volume, the pairs of segment index and server index that a move must not bring together. An operator or a
+/// For each volume, the pairs of segment index and server that a move must not bring together. An operator or a
 /// decision against overload has moved these segments within the cooldown.
-fn relieved(
+pub(super) fn relieved(
     state: &ClusterState,
-    input: &Input,
-    sources: &Sources<'_>,
-) -> BTreeMap<VolumeId, BTreeSet<(u32, u32)>> {
-    let wall_ms = sources.wall_ms;
+    overview: &Overview,
+    wall_ms: u64,
+) -> BTreeMap<VolumeId, BTreeSet<(u32, ServerId)>> {
     let cooldown_ms = state.predict_settings().cooldown_ms;
     let mut relieved = BTreeMap::<_, BTreeSet<_>>::new();
-    for (segment, &at_ms) in &sources.overview.moved_by_operator {
+    for (segment, &at_ms) in &overview.moved_by_operator {
         if elapsed_ms(at_ms, wall_ms) < cooldown_ms {
-            let pairs = (0..input.servers.len() as u32).map(|server| (segment.index, server));
+            let pairs = state.servers.keys().map(|&server| (segment.index, server));
             relieved.entry(segment.volume).or_default().extend(pairs);
         }
     }
@@ -212,9 +215,9 @@ fn relieved(
         if decision.reason != Reason::Proximity
             && elapsed_ms(row.started_ms(), wall_ms) < cooldown_ms
         {
-            let servers = decision.sources.iter().filter_map(|&id| input.server_index(id));
-            let pairs = servers
-                .flat_map(|server| decision.moves.iter().map(move |m| (m.index, server as u32)));
+            let servers = decision.sources.iter();
+            let pairs =
+                servers.flat_map(|&server| decision.moves.iter().map(move |m| (m.index, server)));
             relieved.entry(decision.volume).or_default().extend(pairs);
         }
     }

@@ -12,23 +12,17 @@ use tidewater_predict::{
     balancer::{Cluster, Freedom, Load, Segment, Server, Volume},
     planner::Objective,
 };
-use tidewater_proto::{
-    ids::{SegmentId, ServerId, VolumeId},
-    numeric::Backoff,
-    record::{Member, SegmentRecord},
-};
+use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
-use super::gauges::Gauge;
+use super::{gauges::Gauge, restraint::Restraints};
 use crate::{
-    fleet::{Liveness, Millis, Statuses},
+    fleet::{Liveness, Millis},
     health::{load_map::VolumePeak, readers::Location},
     raft::live::Live,
     schedule::{Overview, migration::request::usable_bytes, placement::Needs, roster},
     state::{
         ClusterState,
-        index::is_settled,
         migration::{Phase, Reason, placement_of},
-        predict::{Status, elapsed_ms},
         rows::VolumeRow,
         size,
         slo::Slo,
@@ -37,11 +31,6 @@ use crate::{
 
 /// Segments read per acquisition of the state lock, so that Raft can apply entries in between.
 const BATCH: usize = 4_096;
-/// A primary that was handed over stays for this many telemetry intervals, in which its effect is measured. The
-/// time doubles with each further handover of the segment within `RECENT_FRAMES`.
-const COOLDOWN_FRAMES: u64 = 3;
-const RECENT_FRAMES: u64 = 200;
-const DOUBLINGS_MAX: u32 = 5;
 /// Copies that bring data near its reader may fill a server up to this fraction, well below the level at which it sheds replicas.
 const SPARE_FILL: f64 = 0.7;
 
@@ -93,13 +82,12 @@ impl Input {
             Builder {
                 sources,
                 input: servers(state, sources, gauges),
-                statuses: Statuses::of_all(state, &sources.overview.detector, sources.now),
+                restraints: Restraints::new(state, sources),
                 last_moves: state.last_moves(),
                 pending: pending
                     .filter(|d| d.reason != Reason::Proximity)
                     .map(|d| d.volume)
                     .collect(),
-                cooling_down: cooling_down(state, sources.wall_ms),
             }
         };
         let mut ids = ids.into_iter().peekable();
@@ -183,37 +171,12 @@ fn servers(
     input
 }
 
-/// The segments whose primary was handed over too recently to move again.
-fn cooling_down(state: &ClusterState, wall_ms: u64) -> BTreeSet<SegmentId> {
-    let frame_ms = state.telemetry_interval_ms();
-    let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
-    for (_, row) in state.predict.decisions.iter() {
-        let decision = &row.recommendation;
-        let age_ms = elapsed_ms(row.started_ms(), wall_ms);
-        if row.status == Status::Started
-            && age_ms < RECENT_FRAMES * frame_ms
-            && decision.is_handover()
-        {
-            for done in &decision.moves {
-                let segment = SegmentId { volume: decision.volume, index: done.index };
-                let (count, _) = handovers.get(&segment).copied().unwrap_or_default();
-                handovers.insert(segment, (count + 1, age_ms));
-            }
-        }
-    }
-    handovers.retain(|_, (count, age_ms)| {
-        *age_ms < Backoff::with_doublings(COOLDOWN_FRAMES * frame_ms, DOUBLINGS_MAX).nth(*count - 1)
-    });
-    handovers.into_keys().collect()
-}
-
 struct Builder<'a> {
     sources: &'a Sources<'a>,
     input: Input,
-    statuses: Statuses,
+    restraints: Restraints<'a>,
     last_moves: BTreeMap<VolumeId, u64>,
     pending: BTreeSet<VolumeId>,
-    cooling_down: BTreeSet<SegmentId>,
 }
 
 impl Builder<'_> {
@@ -271,30 +234,11 @@ impl Builder<'_> {
         }
     }
 
-    /// Whether any member could take over as the primary without stalling writes. A new primary must activate with
-    /// every member, and the record of an idle segment may still list one that has failed.
-    fn may_any_member_lead(&self, record: &SegmentRecord) -> bool {
-        let picture = self.sources.overview.detector.paths.picture();
-        let responds = |member: &Member| {
-            let status = &self.statuses[member.server];
-            matches!(status.liveness, Liveness::Alive | Liveness::Suspect)
-                && !status.reach.is_unprobed
-                && !status.disks.is_sick
-                && !status.disks.paused.contains_key(&member.replica)
-        };
-        let reaches_all =
-            |member: &Member| record.members.iter().all(|m| picture.works(member.server, m.server));
-        record.members.iter().all(responds)
-            && (picture.is_clear() || record.members.iter().all(reaches_all))
-    }
-
     /// The volume's segments without their load, or `None` if one is on a server that has just registered.
     fn segments(&self, state: &ClusterState, row: &VolumeRow) -> Option<Vec<Segment>> {
         let migration = state.migrations.running.get(&row.id);
         let is_advancing = migration.is_some_and(|migration| migration.phase != Phase::RollingBack);
-        // A change of primary could fail a snapshot's cut, or give a client a server that it cannot reach.
-        let is_held = state.snapshots.cut_of(row.id).is_some()
-            || self.sources.overview.detector.clients.links().pins(row.id);
+        let is_held = self.restraints.of_volume(state, row.id).is_some();
         let mut segments = Vec::with_capacity(state.index.placed(row.id) as usize);
         for record in state.segments_of(row.id, 0) {
             let index = record.segment.index;
@@ -309,11 +253,7 @@ impl Builder<'_> {
                 index,
                 members: members.collect::<Option<_>>()?,
                 bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
-                fixed: intent.is_some()
-                    || !is_settled(record)
-                    || !self.may_any_member_lead(record)
-                    || is_held
-                    || self.cooling_down.contains(&record.segment),
+                fixed: intent.is_some() || is_held || self.restraints.of_segment(record).is_some(),
                 ..Segment::default()
             });
         }

@@ -3,16 +3,20 @@
 
 use tidewater_predict::{
     balancer::{Arrival, is_nearer, is_noticeable},
-    planner::Hold,
+    planner::{CandidateVerdict, Hold},
 };
-use tidewater_proto::{ids::VolumeId, record::SegmentRecord};
+use tidewater_proto::{
+    ids::{ServerId, VolumeId},
+    record::SegmentRecord,
+};
 
 use super::{
-    follow::{awaits_handover, required_stay_ms},
+    follow::{awaits_handover, relieved, required_stay_ms},
     usage::segments_of,
 };
 use crate::{
     health::readers::{Location, Reader},
+    schedule::Overview,
     state::{
         ClusterState,
         predict::{Mode, elapsed_ms},
@@ -35,11 +39,14 @@ pub(crate) enum Progress {
     },
     /// Nothing moves until the load, the cluster or a setting changes.
     Held(&'static str),
+    /// An operator's request would move nothing either.
+    Blocked(String),
 }
 
 /// The inputs of the explanation.
 pub(crate) struct Situation<'a> {
     pub(crate) state: &'a ClusterState,
+    pub(crate) overview: &'a Overview,
     pub(crate) volume: VolumeId,
     pub(crate) reader: &'a Reader,
     pub(crate) frame: &'a Frame,
@@ -47,6 +54,8 @@ pub(crate) struct Situation<'a> {
     /// The time of the last planning round, and its reason for leaving the volume in place.
     pub(crate) round_ms: u64,
     pub(crate) hold: Option<Hold>,
+    /// The obstacle that [`super::requested::plan`] has found, if any.
+    pub(crate) refusal: Option<&'a str>,
 }
 
 /// The number of segments that `host` reads from afar, once a running migration has ended.
@@ -72,25 +81,32 @@ impl Situation<'_> {
         if let Some(row) = state.migrations.running.get(&volume) {
             return Progress::Moving { migration: row.id };
         }
-        if let Some(reason) = self.prohibition() {
+        let prohibition = self.prohibition();
+        if let Some(refusal) = self.refusal {
+            return Progress::Blocked(prohibition.unwrap_or(refusal).to_owned());
+        }
+        if let Some(reason) = prohibition {
             return Progress::Held(reason);
         }
         let is_claimed = state.segments_of(volume, 0).any(|record| awaits_handover(reader, record));
         if !is_claimed && !is_noticeable(far_reads, all_reads) {
             return Progress::Held("too few reads go to distant servers to justify a move");
         }
-        let reads_with_nearer_member = self.reads(|record| {
-            let present = host.distance(record.primary_member().server);
-            record.members.iter().any(|member| is_nearer(host.distance(member.server), present))
-        });
+        let reads_with_nearer_member =
+            self.reads(|record| self.nearer_members(record).next().is_some());
         let has_nearer_member = is_claimed || is_noticeable(reads_with_nearer_member, all_reads);
         if has_nearer_member && !state.is_vetoed(volume, wall_ms) {
-            return Progress::Waiting {
-                reason: "a nearer replica takes over once its server has headroom and any cooldown has ended",
-                earliest_ms: wall_ms + state.telemetry_interval_ms(),
-            };
+            return self.next_handover();
         }
         self.next_copy()
+    }
+
+    /// The servers of the members that are nearer to the reader than the primary.
+    fn nearer_members(&self, record: &SegmentRecord) -> impl Iterator<Item = ServerId> {
+        let host = &self.reader.location;
+        let present = host.distance(record.primary_member().server);
+        let servers = record.members.iter().map(|member| member.server);
+        servers.filter(move |&server| is_nearer(host.distance(server), present))
     }
 
     /// The reads per second of the `selected` segments.
@@ -115,6 +131,23 @@ impl Situation<'_> {
             (is_leaving, "the program is about to move to another host"),
         ];
         conditions.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
+    }
+
+    fn next_handover(&self) -> Progress {
+        let Self { state, overview, volume, wall_ms, .. } = *self;
+        // These pairs bind the planner, but not an operator's request.
+        let excluded = relieved(state, overview, wall_ms).remove(&volume).unwrap_or_default();
+        let is_excluded = state.segments_of(volume, 0).all(|record| {
+            let index = record.segment.index;
+            self.nearer_members(record).all(|server| excluded.contains(&(index, server)))
+        });
+        if is_excluded {
+            return Progress::Held(CandidateVerdict::Relieved.describe());
+        }
+        Progress::Waiting {
+            reason: "nearer replicas take over from the next telemetry interval on",
+            earliest_ms: (wall_ms + 1).next_multiple_of(state.telemetry_interval_ms()),
+        }
     }
 
     fn next_copy(&self) -> Progress {

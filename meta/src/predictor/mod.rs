@@ -27,6 +27,8 @@
 //! | `round` | one step of the planning loop |
 //! | `follow` | moves towards the host that uses a volume |
 //! | `locality` | why a volume has not followed that host, and when it can |
+//! | `requested` | an operator's request to follow that host at once |
+//! | `restraint` | the conditions that keep a segment out of every plan |
 //! | `assumed` | the inputs of a decision that were not measured |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
@@ -53,6 +55,8 @@ mod outcome;
 pub(crate) mod outlook;
 mod profile;
 mod published;
+pub(crate) mod requested;
+mod restraint;
 mod round;
 mod sample;
 mod schedule;

@@ -85,7 +85,7 @@ impl Monitor {
     }
 
     /// See [`Present::requested`].
-    pub(crate) fn follow_now(
+    pub(super) fn follow_now(
         &self,
         sources: &Sources<'_>,
         frame: &Frame,

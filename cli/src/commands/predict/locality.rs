@@ -58,6 +58,7 @@ impl fmt::Display for LocalityView {
         if let Some(earliest_ms) = self.earliest_move_ms {
             write!(f, "\n  the planner can start a move at {}", time(earliest_ms))?;
         }
+        // In the state `blocked`, the leader would refuse the request.
         if matches!(self.state.as_str(), "waiting" | "held") {
             write!(f, "\n  `tidewater predict follow {} --now` requests a move", self.volume)?;
         }

@@ -106,15 +106,21 @@ impl Site {
     }
 
     fn progress(&mut self, reads: f32) -> Progress {
-        let frame = &self.frame(reads, None);
+        let frame = self.frame(reads, None);
+        self.progress_with(&frame, None)
+    }
+
+    fn progress_with(&self, frame: &Frame, refusal: Option<&str>) -> Progress {
         let situation = Situation {
             state: &self.model.log.state,
+            overview: &self.model.overview,
             volume: VOLUME,
             reader: self.readers().get(VOLUME).unwrap(),
             frame,
             wall_ms: self.wall_ms,
             round_ms: self.models.time_ms,
             hold: None,
+            refusal,
         };
         situation.progress()
     }

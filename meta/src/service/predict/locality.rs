@@ -8,26 +8,21 @@ use super::read_models;
 use crate::{
     consensus::{Consensus, Failure, Reply},
     health::readers::{Reader, Readers},
-    leader::{
-        jobs::{Jobs, await_heartbeats},
-        placement::plan_migration,
-    },
-    predict::planner::{Hold, Obstacle},
+    leader::jobs::{Jobs, await_heartbeats},
     predictor::{
         Predictor,
-        follow::Targets,
         input::Sources,
         locality::{Progress, Situation, far_segments},
+        requested,
     },
     reports::Fleet,
-    schedule::migration::request::{Destination, Request},
+    schedule::Overview,
     service::wire::{actor, find_volume},
     state::{
         ClusterState,
         apply::migration::check_idle,
         command::Command,
-        index::is_settled,
-        migration::{MigrationRow, Op, Reason, Spec},
+        migration::{MigrationRow, Op, Start},
         outcome::Rejected,
     },
     telemetry::{Telemetry, refresh_sizes},
@@ -45,9 +40,9 @@ fn reader_of(readers: &Readers, volume: VolumeId) -> Result<&Reader, &'static st
 }
 
 pub(super) async fn get_locality(
-    consensus: &Consensus,
+    consensus: &Arc<Consensus>,
     fleet: &Fleet,
-    telemetry: &Telemetry,
+    telemetry: &Arc<Telemetry>,
     predictor: &Predictor,
     request: rpc::GetVolumeRequest,
 ) -> Reply<rpc::Locality> {
@@ -57,11 +52,10 @@ pub(super) async fn get_locality(
         (models.time_ms, models.volumes.get(&volume).and_then(|model| model.outlook.hold))
     });
     let (round_ms, hold) = last_round.await?;
-    let readers = Arc::clone(&fleet.overview().forecasts.readers);
+    let overview = &Arc::new(fleet.overview().clone());
+    let readers = &overview.forecasts.readers;
     let frame = &telemetry.current();
-    let wall_ms = consensus.wall_ms();
-    let state = &consensus.view().state;
-    let local_reads = frame.local_reads(&readers, volume);
+    let local_reads = frame.local_reads(readers, volume);
     let described = |state: &str, reason: &str| rpc::Locality {
         host: readers.get(volume).map(|reader| reader.location.host.clone()).unwrap_or_default(),
         local_reads,
@@ -69,15 +63,26 @@ pub(super) async fn get_locality(
         reason: reason.to_owned(),
         earliest_ms: None,
     };
+    let is_attached = consensus.view().state.attachments.values().any(|row| row.volume == volume);
     // A clone's ancestor is read without an attachment of its own.
-    if local_reads.is_none() && state.attachments.values().all(|row| row.volume != volume) {
+    if local_reads.is_none() && !is_attached {
         return Ok(described("unused", ""));
     }
-    let reader = match reader_of(&readers, volume) {
+    let reader = match reader_of(readers, volume) {
         Ok(reader) => reader,
         Err(reason) => return Ok(described("no-preference", reason)),
     };
-    let situation = Situation { state, volume, reader, frame, wall_ms, round_ms, hold };
+    let is_far = far_segments(&consensus.view().state, volume, &reader.location) > 0;
+    let refusal = if is_far {
+        plan_request(consensus, overview, telemetry, predictor, volume, reader).await?.err()
+    } else {
+        None
+    };
+    let refusal = refusal.as_deref();
+    let wall_ms = consensus.wall_ms();
+    let state = &consensus.view().state;
+    let situation =
+        Situation { state, overview, volume, reader, frame, wall_ms, round_ms, hold, refusal };
     Ok(match situation.progress() {
         Progress::Local => described("local", ""),
         Progress::Moving { migration } => {
@@ -87,6 +92,7 @@ pub(super) async fn get_locality(
             rpc::Locality { earliest_ms: Some(earliest_ms), ..described("waiting", reason) }
         }
         Progress::Held(reason) => described("held", reason),
+        Progress::Blocked(reason) => described("blocked", &reason),
     })
 }
 
@@ -110,8 +116,8 @@ pub(super) async fn follow_now(
     refresh_sizes(consensus, telemetry, volume).await;
     // Admission also makes a retry wait for an earlier attempt.
     let _admission = jobs.admit().await?;
-    let readers = Arc::clone(&fleet.overview().forecasts.readers);
-    let reader = reader_of(&readers, volume).map_err(refusal)?;
+    let overview = &Arc::new(fleet.overview().clone());
+    let reader = reader_of(&overview.forecasts.readers, volume).map_err(refusal)?;
     let reply = |state: &ClusterState, migration: Option<&MigrationRow>| rpc::FollowNowReply {
         host: reader.location.host.clone(),
         migration: migration.map(|row| row.id),
@@ -119,7 +125,7 @@ pub(super) async fn follow_now(
         bytes: migration.map_or(0, |row| row.bytes),
         segments_left: far_segments(state, volume, &reader.location) as u32,
     };
-    let probation_ms = {
+    {
         let state = &consensus.view().state;
         let is_same =
             |row: &&MigrationRow| request.request != 0 && row.spec.request == request.request;
@@ -130,67 +136,29 @@ pub(super) async fn follow_now(
         if far_segments(state, volume, &reader.location) == 0 {
             return Ok(reply(state, None));
         }
-        if state.migrations.homes.contains(&volume) {
-            return Err(refusal(Hold::Pinned.describe()).into());
-        }
-        state.predict_settings().probation_ms
-    };
-    let targets = choose_targets(consensus, fleet, telemetry, predictor, volume, reader).await?;
-    let targets = targets
-        .map_err(|found| refusal(&obstacle(&consensus.view().state, volume, reader, found)))?;
-    let wanted = Request {
-        // Unlike a manual migration, one for proximity does not pin the volume.
-        spec: Spec {
-            volume,
-            reason: Reason::Proximity,
-            decision: None,
-            probation_ms,
-            request: request.request,
-        },
-        actor: actor(&request.actor),
-        destination: Destination::Exact(targets),
-        segments: None,
-        primary: None,
-    };
-    let start = plan_migration(consensus, fleet, telemetry, &wanted)?;
+    }
+    let planned = plan_request(consensus, overview, telemetry, predictor, volume, reader).await?;
+    let mut start = planned.map_err(|obstacle| refusal(&obstacle))?;
+    start.spec.request = request.request;
+    start.actor = actor(&request.actor);
     consensus.propose(Command::Migration(Op::Start(start))).await?;
     let state = &consensus.view().state;
     let migrations = state.migrations.all().filter(|row| row.spec.volume == volume);
     Ok(reply(state, migrations.max_by_key(|row| row.id)))
 }
 
-fn obstacle(state: &ClusterState, volume: VolumeId, reader: &Reader, found: Obstacle) -> String {
-    let needs_repair = || {
-        let mut records = state.segments_of(volume, 0);
-        records.any(|r| !is_settled(r) && !reader.location.is_local(r.primary_member().server))
-    };
-    match found {
-        Obstacle::Server(name, verdict) => {
-            format!("the move needs {name}, which is ruled out: {}", verdict.describe())
-        }
-        Obstacle::Held(hold) => hold.describe().to_owned(),
-        Obstacle::Fixed if needs_repair() => {
-            "its distant segments are being repaired; `tidewater health` shows the cause".to_owned()
-        }
-        Obstacle::Fixed => {
-            "its distant segments keep their primaries for now, as they do after a handover; retry later"
-                .to_owned()
-        }
-    }
-}
-
-/// Runs the planner on a blocking thread.
-async fn choose_targets(
+/// Runs [`requested::plan`] on a blocking thread.
+async fn plan_request(
     consensus: &Arc<Consensus>,
-    fleet: &Fleet,
+    overview: &Arc<Overview>,
     telemetry: &Arc<Telemetry>,
     predictor: &Predictor,
     volume: VolumeId,
     reader: &Reader,
-) -> Reply<Result<Targets, Obstacle>> {
+) -> Reply<Result<Start, String>> {
     let consensus = Arc::clone(consensus);
     let telemetry = Arc::clone(telemetry);
-    let overview = fleet.overview().clone();
+    let overview = Arc::clone(overview);
     let reader = reader.clone();
     let planned = predictor.read_monitor(move |monitor| {
         let sources = Sources {
@@ -200,7 +168,7 @@ async fn choose_targets(
             wall_ms: consensus.wall_ms(),
             stored_bytes: &|segment| telemetry.stored_bytes(segment),
         };
-        monitor.follow_now(&sources, &telemetry.current(), volume, &reader)
+        requested::plan(&sources, monitor, &telemetry.current(), volume, &reader)
     });
     planned.await.ok_or(Failure::Stopping)
 }

@@ -1,19 +1,20 @@
 //! Primaries start on the host that holds a volume's lock, and follow the lock. Server 1 leads all segments at first.
 
-use tidewater_proto::rpc;
+use tidewater_proto::{record::SetChange, rpc};
 
 use super::*;
 use crate::{
     fleet::Heartbeat,
     health::headroom::tests::load_map,
+    predictor::requested,
     schedule::{
         migration::request::{self, Request},
         roster,
     },
     state::{
-        command::{Active, UpdateServer},
+        command::{Active, ChangeSet, UpdateServer},
         job::{JobRow, JobSize, Task},
-        migration::{self, Spec, member_on},
+        migration::{self, Spec, Start, member_on},
         predict::{Recommendation, SegmentMove},
         rows::Tier,
     },
@@ -68,6 +69,25 @@ impl Site {
         self.move_to("host-1");
         (0..3).for_each(|_| self.model.tick());
         self.locate(&[]);
+    }
+
+    /// Plans `predict follow --now` for the idle volume.
+    fn request(&self) -> Result<Start, String> {
+        let live = Live::new(View { state: self.model.log.state.clone(), ..View::default() });
+        let sources = Sources {
+            live: &live,
+            overview: &self.model.overview,
+            now: self.model.now,
+            wall_ms: self.wall_ms,
+            stored_bytes: &|_| None,
+        };
+        let reader = self.readers().get(VOLUME).unwrap();
+        requested::plan(&sources, &self.monitor, &Frame::default(), VOLUME, reader)
+    }
+
+    /// The progress that `volume show` reports for the idle volume.
+    fn shown(&self) -> Progress {
+        self.progress_with(&Frame::default(), self.request().err().as_deref())
     }
 
     /// The primary that a new segment would get.
@@ -278,4 +298,42 @@ fn the_primary_balancer_hands_over_only_to_the_locks_host() {
         assert!(primaries[1] > 0, "{mode:?}: {primaries:?}");
         assert_eq!(primaries[2] > 0, uses_third_host, "{mode:?}: {primaries:?}");
     }
+}
+
+#[test]
+fn the_reported_obstacle_is_the_one_that_refuses_a_request() {
+    let cases: [Case; 3] = [
+        ("for another 2 s after a handover", |site| site.wall_ms += 1_000),
+        ("is unavailable", |site| site.report(3, |beat| beat.leaving = true)),
+        ("until they are repaired", |site| {
+            for record in site.model.records() {
+                let replica = member_on(&record, ServerId(3)).unwrap().replica;
+                let change = ChangeSet::of(&record, SetChange::Remove { replica }, "test", "");
+                site.execute(Command::ChangeSet(change));
+            }
+        }),
+    ];
+    for (expected, change) in cases {
+        let mut site = Site::locked();
+        site.follow_and_return();
+        change(&mut site);
+        let refusal = site.request().unwrap_err();
+        assert!(refusal.contains(expected), "{refusal}");
+        assert_eq!(site.shown(), Progress::Blocked(refusal));
+    }
+}
+
+#[test]
+fn no_handover_is_promised_for_primaries_that_an_operator_has_chosen() {
+    let mut site = Site::locked();
+    site.follow_and_return();
+    site.wall_ms += 3_500;
+    let next_ms = site.wall_ms + 500;
+    assert!(
+        matches!(site.shown(), Progress::Waiting { earliest_ms, .. } if earliest_ms == next_ms)
+    );
+    for index in 0..2 {
+        site.model.overview.moved_by_operator.insert(segment(index), site.wall_ms);
+    }
+    assert_eq!(site.shown(), Progress::Held(CandidateVerdict::Relieved.describe()));
 }
