@@ -39,9 +39,14 @@ pub(crate) fn plan(
         segments: None,
         primary: None,
     };
-    let start = request::plan(state, sources.overview, sources.now, &wanted, sources.stored_bytes)
-        .map_err(|rejected| rejected.to_string())?;
-    prepare(state, &start).map_err(|rejected| rejected.to_string())?;
+    let mut start =
+        request::plan(state, sources.overview, sources.now, &wanted, sources.stored_bytes)
+            .map_err(|rejected| rejected.to_string())?;
+    let (_, intents) = prepare(state, &start).map_err(|rejected| rejected.to_string())?;
+    // Probation tests new replicas. Without any, it would only keep the primaries from following the next move.
+    if intents.iter().all(|(_, intent)| intent.incoming().next().is_none()) {
+        start.spec.probation_ms = 0;
+    }
     Ok(start)
 }
 

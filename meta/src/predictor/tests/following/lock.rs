@@ -337,3 +337,21 @@ fn no_handover_is_promised_for_primaries_that_an_operator_has_chosen() {
     }
     assert_eq!(site.shown(), Progress::Held(CandidateVerdict::Relieved.describe()));
 }
+
+#[test]
+fn a_request_has_a_probation_only_if_it_copies() {
+    let mut site = Site::locked();
+    let choices = Choices { probation_ms: Some(600_000), ..Choices::default() };
+    site.commit(Op::Set { choices, actor: String::new() });
+    site.follow_and_return();
+    site.wall_ms += 3_000;
+    let start = site.request().unwrap();
+    site.execute(Command::Migration(migration::Op::Start(start)));
+    (0..50).for_each(|_| site.model.tick());
+    let running = site.model.log.state.migrations.running.len();
+    assert_eq!((running, site.primaries()), (0, vec![2, 0, 0, 0]));
+
+    let mut site = Site::with_reader_on("host-4", Mode::Off);
+    site.measure(0.0, None);
+    assert!(site.request().unwrap().spec.probation_ms > 0);
+}
