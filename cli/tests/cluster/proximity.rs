@@ -175,6 +175,7 @@ fn primaries_start_on_a_writers_host_and_follow_an_attach_without_any_reads() {
 
     run(&cluster, "predict set --interval 500ms").expect_code(0);
     let second = open(&cluster, "shop", "h2");
+    prints(&cluster, "volume show shop", |shop| shop["locality"]["host"] == "h2").unwrap();
     let followed = cluster.await_condition("h2 to lead", LIMIT, |cluster| {
         // The other segments stay idle.
         second.write_at(4096, vec![9; 4096]).unwrap();

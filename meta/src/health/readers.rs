@@ -156,6 +156,18 @@ impl Readers {
         (inputs != self.inputs).then(|| Self { inputs, ..self.updated(state, seen) })
     }
 
+    /// Like [`Self::updated`], with the standbys of the last [`Self::refreshed`].
+    pub(crate) fn caught_up(
+        &self,
+        state: &ClusterState,
+        wall_ms: u64,
+        round_trips: &dyn Fn(&str) -> BTreeMap<ServerId, Duration>,
+    ) -> Self {
+        let standbys =
+            self.inputs.as_ref().map(|(_, _, standbys)| standbys.clone()).unwrap_or_default();
+        self.updated(state, &Observations { wall_ms, round_trips, standbys })
+    }
+
     /// The readers after the changes in `state`.
     pub(crate) fn updated(&self, state: &ClusterState, seen: &Observations<'_>) -> Self {
         let mut attachments = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();

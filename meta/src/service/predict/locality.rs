@@ -28,6 +28,17 @@ use crate::{
     telemetry::{Telemetry, refresh_sizes},
 };
 
+/// A copy of the overview whose readers match the applied state. The fast loop notices an attach up to a second late.
+fn present_overview(consensus: &Consensus, fleet: &Fleet, telemetry: &Telemetry) -> Arc<Overview> {
+    let mut overview = fleet.overview().clone();
+    let state = &consensus.view().state;
+    let earlier = &overview.forecasts.readers;
+    let readers =
+        earlier.caught_up(state, consensus.wall_ms(), &|host| telemetry.round_trips(host));
+    overview.forecasts.readers = Arc::new(readers);
+    Arc::new(overview)
+}
+
 /// The host that the volume can follow, or the reason why there is none.
 fn reader_of(readers: &Readers, volume: VolumeId) -> Result<&Reader, &'static str> {
     let reader = readers.get(volume).ok_or("no single host reads the volume")?;
@@ -52,7 +63,7 @@ pub(super) async fn get_locality(
         (models.time_ms, models.volumes.get(&volume).and_then(|model| model.outlook.hold))
     });
     let (round_ms, hold) = last_round.await?;
-    let overview = &Arc::new(fleet.overview().clone());
+    let overview = &present_overview(consensus, fleet, telemetry);
     let readers = &overview.forecasts.readers;
     let frame = &telemetry.current();
     let local_reads = frame.local_reads(readers, volume);
@@ -116,7 +127,7 @@ pub(super) async fn follow_now(
     refresh_sizes(consensus, telemetry, volume).await;
     // Admission also makes a retry wait for an earlier attempt.
     let _admission = jobs.admit().await?;
-    let overview = &Arc::new(fleet.overview().clone());
+    let overview = &present_overview(consensus, fleet, telemetry);
     let reader = reader_of(&overview.forecasts.readers, volume).map_err(refusal)?;
     let reply = |state: &ClusterState, migration: Option<&MigrationRow>| rpc::FollowNowReply {
         host: reader.location.host.clone(),

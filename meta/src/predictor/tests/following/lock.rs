@@ -355,3 +355,19 @@ fn a_request_has_a_probation_only_if_it_copies() {
     site.measure(0.0, None);
     assert!(site.request().unwrap().spec.probation_ms > 0);
 }
+
+#[test]
+fn outdated_readers_catch_up_with_the_lock_and_keep_their_standbys() {
+    let mut site = Site::locked();
+    let standby = Topology { host: "host-3".to_owned(), ..Topology::default() };
+    let seen = Observations {
+        wall_ms: site.wall_ms,
+        round_trips: &|_| BTreeMap::new(),
+        standbys: [(VOLUME, standby)].into(),
+    };
+    let outdated = site.readers().refreshed(&site.model.log.state, &seen, 0).unwrap();
+    site.move_to("host-1");
+    let readers = outdated.caught_up(&site.model.log.state, site.wall_ms, seen.round_trips);
+    assert_eq!(readers.get(VOLUME).unwrap().location.host, "host-1");
+    assert!(readers.is_awaited(VOLUME, ServerId(3)));
+}
