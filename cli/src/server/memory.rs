@@ -6,8 +6,9 @@ use std::{thread, time::Duration};
 // Links the functions declared below, also into programs with another global allocator.
 use mimalloc as _;
 
-/// Longer than a busy shard takes between destage rounds, so that a steady load keeps its buffers.
-const TRIM_INTERVAL: Duration = Duration::from_secs(5);
+/// A file system writes dirty pages back in bursts, by default about 30 s apart. With a shorter interval, each burst would
+/// pay a page fault for every buffer.
+const TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
 // SAFETY: the signatures match `mimalloc.h`, and any thread may call these functions at any time.
 unsafe extern "C" {
