@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Measures each move from the moment at which it takes effect until its peak has passed, and then settles it.
+//! Measures each move from the moment at which it takes effect until the first intervals of its peak have passed, and then settles it.
 //!
 //! Every meta node keeps these measurements, so a new leader can settle the decisions of its predecessor.
 
