@@ -115,6 +115,8 @@ impl Scene {
             }],
             parent: directory,
             log_filter: "warn,openraft=error".to_owned(),
+            // Some jobs run a second fio beside the one that is measured.
+            one_client: Some(false),
             ..ClusterSpec::default()
         };
         if setup.is_indirect {
