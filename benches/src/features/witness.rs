@@ -65,7 +65,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 
 /// The longest pause of any segment, on the hosts that survive.
 fn longest_pause(fault: Fault, leader: usize) -> anyhow::Result<Duration> {
-    let mut site = TwoHosts::start(ClusterSpec::default())?;
+    // Each segment's worker connects from another network namespace, and so counts as a separate client.
+    let spec = ClusterSpec { one_client: Some(false), ..ClusterSpec::default() };
+    let mut site = TwoHosts::start(spec)?;
     site.await_leader(WITNESS)?;
     let request = rpc::TransferLeaderRequest { to: site.cluster.meta_id(leader) };
     site.cluster.block_on(site.cluster.control().transfer_leader(request))?;
