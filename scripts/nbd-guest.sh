@@ -40,7 +40,7 @@ if [ -z "${GUEST_OUTPUT:-}" ]; then
   done
   strip "$root/bin/tidewater"
 fi
-modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net virtio_blk nbd)
+modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net virtio_blk nbd inet_diag tcp_diag)
 if [ -n "${GUEST_CRYPT:-}" ]; then
   modules+=(dm-mod dm-crypt xts ecb)
   crypt=$("$(dirname "$0")/unpack-packages.sh" cryptsetup cryptsetup-bin)

@@ -4,11 +4,18 @@ mod layout;
 mod names;
 mod supervisor;
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    path::PathBuf,
+    time::Duration,
+};
 
-use tidewater_base::{failure::Failure, process::runtime};
+use tidewater_base::{
+    failure::{Code, Failure},
+    process::runtime,
+};
 use tidewater_client::Cluster;
-use tidewater_proto::{rpc, units::ByteSize};
+use tidewater_proto::{rpc, units::ByteSize, users::tcp_socket};
 
 use crate::Daemon;
 pub use layout::Layout;
@@ -42,6 +49,7 @@ pub struct Options {
 /// Starts the cluster, calls `on_ready`, and supervises the processes until SIGINT or SIGTERM. The caller must have
 /// called [`stop_at_signal`](crate::stop_at_signal).
 pub fn run(layout: &Layout, on_ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+    check_users_are_known()?;
     let mut supervisor = Supervisor::new(&layout.directory);
     let started = start(layout, &mut supervisor);
     if started.is_ok() {
@@ -50,6 +58,24 @@ pub fn run(layout: &Layout, on_ready: impl FnOnce() -> Result<(), Failure>) -> R
     }
     let stopped = supervisor.stop();
     started.and(stopped)
+}
+
+/// The servers have no TLS, and close every connection whose user the kernel does not name.
+fn check_users_are_known() -> Result<(), Failure> {
+    let find_own_socket = || {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        tcp_socket(listener.local_addr()?, (Ipv4Addr::LOCALHOST, 0).into())
+    };
+    let cause = match find_own_socket() {
+        Ok(Some(_)) => return Ok(()),
+        Ok(None) => "the kernel lacks the module tcp_diag".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::new(
+        Code::Usage,
+        format!("cannot identify the users of local connections: {cause}"),
+    )
+    .hint("run `modprobe tcp_diag` as root, or create a cluster with TLS with `tidewater setup`"))
 }
 
 fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {

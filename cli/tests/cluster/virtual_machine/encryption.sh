@@ -10,6 +10,10 @@ tidewater() { command tidewater --timeout 2m "$@"; }
 mkdir -p /etc/tidewater /var/lib/tidewater /mnt /run/cryptsetup
 
 encrypt_server
+# Only a guest's kernel can lack this module, so the refusal is tested here.
+rmmod tcp_diag
+tidewater up --dir /var/lib/tidewater/local --servers 1 2>&1 | grep 'lacks the module tcp_diag'
+insmod /modules/tcp_diag.ko
 tidewater up --dir /var/lib/tidewater/local --servers 1 >/tmp/up &
 until grep -q ^console /tmp/up; do kill -0 $! && sleep 1 || exit; done
 tidewater volume create plain --size 8MiB --replicas 1
