@@ -23,6 +23,9 @@ fi
 
 hostname "$name"
 mount -t tmpfs -o mode=0755 run /run
+# With the same boot id, a gateway would take the other host's guests for processes in a container on its own machine.
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 for directory in /etc /usr /var/cache /var/lib /var/log; do
   layer=/run/layers$directory lower=$directory
   if [ "$directory" = /usr ]; then lower=$tools/usr:/usr; fi

@@ -266,7 +266,11 @@ class Scenario:
         """Completes the transfer, and returns whether the destination runs the guest."""
         assert self.guest.call("query-migrate")["status"] == "active"
         self.guest.call("migrate-set-parameters", {"max-bandwidth": 1 << 30})
-        wait_for("the transfer", lambda: self.guest.call("query-migrate")["status"] == "completed")
+        wait_for("the transfer", lambda: self.guest.call("query-migrate")["status"] in ("completed", "failed"))
+        if self.guest.call("query-migrate")["status"] == "failed":
+            # A destination that rejects the device's state may exit before the source has sent its last bytes.
+            wait_for("the destination's refusal", lambda: self.destination.logged("Failed to load vhost-user-blk"))
+            return False
         if "save" in self.steps:
             wait_for("the saved image", (self.source.directory / "saved").exists)
             self.source.end_gateway(signal.SIGKILL)
