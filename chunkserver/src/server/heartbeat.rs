@@ -74,7 +74,7 @@ impl HeartbeatStats {
         }
     }
 
-    /// The disks' own reports. A disk that keeps losing data is failing, whatever it reports about itself.
+    /// Returns each disk's SMART health, but reports a disk with many damaged chunks as failing even if SMART does not.
     fn disks(&self) -> Vec<rpc::DiskReport> {
         let mut disks = self.disks.borrow().clone();
         for disk in &mut disks {

@@ -15,7 +15,7 @@ use crate::store::{deadline::Operations, disk::DiskError, promptness::Promptness
 
 /// Consecutive failures of a read that rule out a sporadic error.
 pub(super) const TRIES: usize = 8;
-/// A device counts as failing once this many of its slots have needed a repair. A sound disk has a bad block now and then.
+/// A device counts as failing once this many of its slots have needed a repair. Healthy disks also have occasional bad blocks.
 const DAMAGED_SLOTS_MAX: usize = 16;
 /// An unused block behind the slot file's header.
 const SCRATCH_OFFSET: u64 = ALIGN_BYTES as u64;
@@ -50,7 +50,7 @@ impl Device {
         }
     }
 
-    /// The reason for operators, if the device has lost too much data to be trusted.
+    /// Returns the message for `DEVICE_FAILING` once [`DAMAGED_SLOTS_MAX`] slots have had a corrupt or unreadable block.
     pub(crate) fn failing(&self) -> Option<String> {
         let slots = self.condition.damaged_slots.lock().expect("lock is not poisoned").len();
         (slots >= DAMAGED_SLOTS_MAX).then(|| {

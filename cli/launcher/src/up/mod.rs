@@ -60,7 +60,8 @@ pub fn run(layout: &Layout, on_ready: impl FnOnce() -> Result<(), Failure>) -> R
     started.and(stopped)
 }
 
-/// The servers have no TLS, and close every connection whose user the kernel does not name.
+/// Checks that the kernel can report which user owns a local TCP socket. The servers of `up` have no TLS, so they
+/// authenticate each client by that user, and would otherwise reject every connection.
 fn check_users_are_known() -> Result<(), Failure> {
     let find_own_socket = || {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;

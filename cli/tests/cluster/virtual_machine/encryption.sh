@@ -10,7 +10,7 @@ tidewater() { command tidewater --timeout 2m "$@"; }
 mkdir -p /etc/tidewater /var/lib/tidewater /mnt /run/cryptsetup
 
 encrypt_server
-# Only a guest's kernel can lack this module, so the refusal is tested here.
+# `up` must refuse to start without tcp_diag. This check runs in the guest, because a test must not unload the host's modules.
 rmmod tcp_diag
 tidewater up --dir /var/lib/tidewater/local --servers 1 2>&1 | grep 'lacks the module tcp_diag'
 insmod /modules/tcp_diag.ko
