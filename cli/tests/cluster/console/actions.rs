@@ -184,14 +184,16 @@ fn recover_data(page: &Page, shell: &Shell) {
     run(shell, "tidewater volume import data db");
     run(shell, "tidewater backup create db --repo backups");
     page.visit("volumes/db", &["tidewater backup mount"]);
-    page.act("snapshot-create", "db", &[("snapshot", "before")]);
-    page.open("snapshot-rollback", "before");
+    // Buttons are found by a substring, and the page may still list the rollback's undo snapshot, `before-rollback-N`.
+    // This snapshot's name must not be a part of that name.
+    page.act("snapshot-create", "db", &[("snapshot", "original")]);
+    page.open("snapshot-rollback", "original");
     page.fill("confirm", &format!("d{ENTER}"));
     browser.await_text("dialog [role=alert]", &["nothing was changed"]);
     browser.press("b");
-    browser.await_text("dialog code", &["tidewater snapshot rollback db@before --confirm db"]);
+    browser.await_text("dialog code", &["tidewater snapshot rollback db@original --confirm db"]);
     page.submit("snapshot-rollback");
-    page.act("snapshot-clone", "before", &[("name", "cloned")]);
+    page.act("snapshot-clone", "original", &[("name", "cloned")]);
 
     page.visit("backups", &["tidewater backup mount"]);
     page.check_layout("backups");
