@@ -184,8 +184,8 @@ fn recover_data(page: &Page, shell: &Shell) {
     run(shell, "tidewater volume import data db");
     run(shell, "tidewater backup create db --repo backups");
     page.visit("volumes/db", &["tidewater backup mount"]);
-    // Buttons are found by a substring, and the page may still list the rollback's undo snapshot, `before-rollback-N`.
-    // This snapshot's name must not be a part of that name.
+    // `Page::open` matches snapshot names by substring. A name such as `before` would also match `before-rollback-N`, the
+    // temporary snapshot that the rollback below creates and deletes.
     page.act("snapshot-create", "db", &[("snapshot", "original")]);
     page.open("snapshot-rollback", "original");
     page.fill("confirm", &format!("d{ENTER}"));
