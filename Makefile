@@ -7,7 +7,7 @@ SHELL := /bin/bash
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb rpm bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
-.PHONY: test-libraries test-proxmox bench-proxmox packaged-binary
+.PHONY: test-long test-libraries test-proxmox bench-proxmox packaged-binary
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -47,7 +47,8 @@ help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
-	echo "make test-system  the rolling upgrade, the other cluster tests, the simulation and the searches; 25 to 45 minutes, best as root"
+	echo "make test-system  the rolling upgrade, the other cluster tests, and short simulations and searches; 15 to 30 minutes, best as root"
+	echo "make test-long  the long simulations, searches, fault runs and cluster tests, which CI omits; about 40 minutes, as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, the C library, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
@@ -131,7 +132,7 @@ test:
 	$(rocksdb)
 	cargo test --workspace --locked --no-run
 	cargo nextest list --workspace --locked --run-ignored all --color never |
-	  scripts/check_filters.py .config/nextest.toml Makefile jepsen/mutants/*.patch
+	  scripts/check_filters.py .config/nextest.toml .config/long-tests Makefile jepsen/mutants/*.patch
 	cargo test --workspace --locked --quiet -- .rs | grep -vE '^(running 0 tests|test result: ok. 0 passed|$$)'
 	exec scripts/test.sh --profile quick $(ARGS)
 
@@ -140,18 +141,17 @@ test-only: deps-test
 	$(rocksdb)
 	exec scripts/test.sh $(if $(CRATE),-E 'package(tidewater-$(CRATE:tidewater-%=%))') $(TEST) $(ARGS)
 
-# The tests with the longest runs, whose subjects shorter tests also cover. Only `make jepsen` runs them, so that CI stays short.
-long_runs = test(chosen_seeds_) | test(migrations_and_rollbacks_under_faults) | test(survives_twenty_kills) | test(the_tiering_demo_promotes) \
-  | test(a_server_with_slow_reads) | test(a_server_that_writes_ten_times) | test(a_slow_server_has_no_primaries) \
-  | test(files_on_ext4_that_were_synced) | test(stuck_requests_are_reported_while_links_fail) \
-  | test(coded_and_thawed_under_faults) | test(a_server_whose_disk_writes_hang) | test(a_second_site_that_reports_success) \
-  | test(any_machine_may_fail_and_a_host)
+long_runs = $(shell grep '^test' .config/long-tests | paste -sd '|')
 
 test-system: deps-system
 	$(rocksdb)
 	$(if $(ARGS),,cargo test --workspace --locked --no-run --quiet)
 	$(if $(ARGS),,scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/debug/tidewater")
 	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not (default() | $(long_runs))' $(ARGS)
+
+test-long: deps-system
+	$(rocksdb)
+	exec scripts/test.sh -E '$(long_runs)' $(ARGS)
 
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
 test-vm: deps-test
