@@ -13,6 +13,11 @@ def servers_on(node):
     return [f"s{each['id']}" for each in tidewater("node", "list")["items"] if each["topology"]["host"] == node]
 
 
+def removed_servers():
+    ids = {each["id"] for each in tidewater("node", "list")["items"]}
+    return [f"s{number}" for number in range(1, max(ids)) if number not in ids]
+
+
 def destage(node):
     """Moves the writes in a chunkserver's journal to its device."""
 
@@ -68,7 +73,9 @@ class Recovery(GuideCase, TestCase):
         self.space.shell("pod", "echo kept >/data/file")
         self.space.remove("pods", "pod")
 
-        self.run_section("Rebuilding a lost backup")
+        # Earlier tests on this cluster have replaced servers.
+        without = "".join(f" --without {server}" for server in removed_servers())
+        self.run_section("Rebuilding a lost backup", [("--out rebuilt", f"--out rebuilt{without}")])
         self.assertGreater((self.directory / "rebuilt").stat().st_size, 0)
 
         # Empty meta nodes must not become a new cluster.
