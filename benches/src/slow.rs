@@ -26,7 +26,7 @@ const REPLICAS: u32 = 3;
 const SERVERS: usize = 5;
 const SEGMENT_BYTES: u64 = 64 << 20;
 const SEGMENTS: u32 = 16;
-/// A replica is only replaced where its server is held to be slow.
+/// Longer than the run, so that the sets wait for the slow server and no rebuild disturbs the latencies.
 const REPAIR_DELAY: Duration = Duration::from_hours(1);
 /// How long a server must be fast again before it gets replicas.
 const HOLD: Duration = Duration::from_secs(2);
@@ -132,7 +132,6 @@ impl Scene {
         })?;
         let noticed = begun.elapsed();
         let then = self.window()?;
-        self.cluster.await_full_redundancy(self.volume, LIMIT)?;
         self.disks[number].lift(rule);
         self.cluster.await_condition("the slow mark to clear", LIMIT, |cluster| {
             match cluster.server(daemon) {
@@ -140,6 +139,7 @@ impl Scene {
                 other => Err(format!("{other:?}")),
             }
         })?;
+        self.cluster.await_full_redundancy(self.volume, LIMIT)?;
         let p99 = |done: &[Done]| Spread::of(done.iter().map(Done::took_us)).at(0.99) as f64;
         Ok((noticed, Pair { without_us: p99(&before), with_us: p99(&then) }))
     }
