@@ -26,7 +26,7 @@ const REPLICAS: u32 = 3;
 const SERVERS: usize = 5;
 const SEGMENT_BYTES: u64 = 64 << 20;
 const SEGMENTS: u32 = 16;
-/// Longer than the run, so that the sets wait for the slow server and no rebuild disturbs the latencies.
+/// Outlasts the benchmark, so that no rebuild of the slow server's replicas affects the measured client latency.
 const REPAIR_DELAY: Duration = Duration::from_hours(1);
 /// How long a server must be fast again before it gets replicas.
 const HOLD: Duration = Duration::from_secs(2);
