@@ -3,8 +3,9 @@
 //!
 //! An edge is slow if it reaches both `floor_us` and `factor` times the lower quartile of all edges. Servers
 //! with a slow journal are blamed first. Otherwise the server with the most slow edges is blamed, provided
-//! that at least half of its edges are slow. A server blamed continuously for `after` is marked slow, as long
-//! as fewer than half of the live servers would be marked.
+//! that at least half of its edges are slow. If two servers accuse only each other, and no other edge tells them
+//! apart, neither is blamed. A server blamed continuously for `after` is marked slow, as long as fewer than half
+//! of the live servers would be marked.
 //!
 //! The mark is cleared after `hold` of fast journal samples, doubled for each relapse within a day. Slow time
 //! is deducted twice, so an occasional slow sample costs little, but a server that is slow a third of the
@@ -301,8 +302,14 @@ fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
         let seen = slow.iter().filter(|e| e.subject == server).count();
         (slow_ones * 2 >= all).then_some((slow_ones, slow_ones * 100 / all.max(1), seen))
     };
-    let ranked = ends.into_iter().filter_map(|s| Some((rank(&s)?, s)));
-    ranked.max_by_key(|(rank, _)| *rank).map(|(_, s)| s).into_iter().collect()
+    let ranked: Vec<_> = ends.into_iter().filter_map(|s| Some((rank(&s)?, s))).collect();
+    let Some(&(top, worst)) = ranked.iter().max() else { return Vec::new() };
+    // If its only slow link has an equally ranked server at the other end, either of the two may be at fault.
+    let is_ambiguous = ranked.iter().any(|&(rank, other)| {
+        let mut links = slow.iter().filter(|edge| edge.touches(worst));
+        rank == top && other != worst && links.all(|edge| edge.touches(other))
+    });
+    if is_ambiguous { Vec::new() } else { vec![worst] }
 }
 
 /// Whether all latency samples of a marked server are fast. `None` if none is slow but its journal has no
@@ -361,6 +368,16 @@ mod tests {
                 Some(1),
             ),
             ("one of two", &[(1, 1, 900), (1, 2, SLOW)], Some(2)),
+            (
+                "two accuse each other",
+                &[(1, 1, 900), (2, 2, 900), (1, 2, SLOW), (2, 1, SLOW)],
+                None,
+            ),
+            (
+                "two accuse each other, and one works well with a third",
+                &[(1, 1, 900), (2, 2, 900), (1, 2, SLOW), (2, 1, SLOW), (2, 3, 900)],
+                Some(1),
+            ),
             (
                 "a slow link among many",
                 &[
