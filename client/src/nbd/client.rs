@@ -27,7 +27,10 @@ const OPTION_REPLY_BYTES_MAX: u32 = 64 << 10;
 pub enum NbdError {
     /// The connection failed; the operation may or may not have taken effect.
     #[error("NBD connection: {0}")]
-    Io(#[from] io::Error),
+    Io(#[source] io::Error),
+    /// The server was silent for the connection's timeout; the operation may or may not have taken effect.
+    #[error("the NBD server did not answer in time")]
+    TimedOut,
     /// The server does not speak the protocol.
     #[error("NBD server sent {got:#x}, expected {want:#x}")]
     Protocol {
@@ -50,6 +53,13 @@ pub enum NbdError {
         /// Error number, as in errno.h.
         errno: u32,
     },
+}
+
+impl From<io::Error> for NbdError {
+    fn from(error: io::Error) -> Self {
+        // A blocking socket reports its timeout as EAGAIN.
+        if error.kind() == io::ErrorKind::WouldBlock { Self::TimedOut } else { Self::Io(error) }
+    }
 }
 
 /// One connection to one export.
@@ -141,7 +151,7 @@ impl NbdClient {
     ///
     /// # Errors
     ///
-    /// [`NbdError::Io`].
+    /// [`NbdError`].
     pub fn disconnect(mut self) -> Result<(), NbdError> {
         let head = self.head(command::DISC, 0, 0, 0);
         self.stream.write_all(&head)?;
@@ -216,4 +226,19 @@ fn take<const N: usize>(stream: &mut TcpStream) -> io::Result<[u8; N]> {
 
 fn expect(want: u64, got: u64) -> Result<(), NbdError> {
     if want == got { Ok(()) } else { Err(NbdError::Protocol { want, got }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_server_is_reported_as_a_timeout() {
+        let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = silent.local_addr().expect("bound");
+        let result = NbdClient::connect(address, "v", Duration::from_millis(200));
+        assert!(matches!(result, Err(NbdError::TimedOut)), "{result:?}");
+    }
 }
