@@ -24,7 +24,8 @@ use super::{
     room,
 };
 
-/// A learner this close to the end of the log is proposed as a member.
+/// A learner this close to the commit point is proposed as a member. The end of the log would be the wrong reference,
+/// because a client with a deeper queue keeps it ahead of a slow learner for as long as it writes.
 pub(super) const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// The primary's replication state for another replica.
@@ -743,7 +744,7 @@ impl<P: Clone> ServingHandler<'_, P> {
             s.adding = None;
         }
         if s.adding.is_none() {
-            let near = |p: &Peer| follows(p) && p.durable.0 + CAUGHT_UP_ENTRIES >= last.0;
+            let near = |p: &Peer| follows(p) && p.durable.0 + CAUGHT_UP_ENTRIES >= commit.0;
             // Reads will need the learner's lease, which it cannot grant just after a restart.
             let may_join =
                 |(r, p): &(&ReplicaId, &Peer)| near(p) && s.leases.covers([**r].into_iter(), now);

@@ -297,6 +297,18 @@ fn rule_8_the_log_is_kept_for_a_learner_that_is_being_promoted() {
     assert!(is_proposed(&world) && world.images() == 0);
 }
 
+#[test]
+fn rule_8_a_deep_queue_of_uncommitted_writes_does_not_prevent_a_promotion() {
+    const DEPTH: u64 = 300;
+    let mut world = with_follower_behind(DEPTH);
+    for number in DEPTH + 1..=2 * DEPTH {
+        write(&mut world, number, block(0, number % 256));
+    }
+    world.settle_between(&[A, D]);
+    assert!(world.answer(DEPTH + 1).is_none(), "the members have not acknowledged the new writes");
+    assert!(is_proposed(&world));
+}
+
 /// Runs for `duration` with a link to D that is saturated and makes progress. D handles its messages if it `answers`,
 /// but its disk completes nothing.
 fn run_saturated(world: &mut World, duration: Duration, answers: bool) {
