@@ -107,7 +107,7 @@ await '[ ! -e /sys/block/nbd0/pid ]'
 
 printf 'name = "app"\nvolumes = ["disk"]\ndead_after = "10s"\n' >/tmp/app.toml
 tidewater program apply /tmp/app.toml
-tidewater agent run app --instance a --mount disk=/mnt -- sh -ec \
+tidewater agent run app --instance a --listen 127.0.0.1:7440 --mount disk=/mnt -- sh -ec \
   'echo synced >/mnt/marker; sync; while :; do dd if=/tmp/data of=/mnt/scratch bs=64k count=4 conv=fsync 2>&-; touch /tmp/written; done' &
 await '[ -e /tmp/written ]'
 [ -e /sys/block/nbd0/pid ]
